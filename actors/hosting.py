@@ -50,7 +50,7 @@ class ProcessContext:
         resources = SqlResources.for_host(host.name, config, host.environment.crash)
         return cls(host, resources, FunctionProcessPool(config, limits.CALL_PROCESSES))
 
-    async def stop_unless_shared(self) -> None:
+    async def stop_unless_owned_by_host(self) -> None:
         """Stop the threads and child processes, unless they belong to a host actor, whose databases share them.
 
         Call this after the database has closed.

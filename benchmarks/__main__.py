@@ -30,7 +30,7 @@ from benchmarks.peers import ACCOUNTS, TEXT, Once, Peer, running, two_accounts
 from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
 from raylite.router.client import api
-from raylite.router.client.admin import open_handle
+from raylite.router.client.admin import open_database_handle
 from raylite.router.client.runtime import Runtime, client_region
 from raylite.router.execution.background import background
 
@@ -188,7 +188,7 @@ async def measure(
     entry = await ray_calls.call("registry", "lookup", "bench")
     settings = await asyncio.to_thread(api.settings)
     plain, streaming = Runtime(settings, streams=False), Runtime(settings)
-    called = open_handle(plain, entry, client_region(settings))
+    called = open_database_handle(plain, entry, client_region(settings))
     bare: Any = ray.remote(Bare).options(num_cpus=0).remote()
     connection = await streaming.transport_for_region(client_region(settings)).connection("primary:bench")
     await bare.call.remote()
@@ -205,7 +205,7 @@ async def measure(
             table.add_row(what, way, f"{taken:.3f}", f"{limits[way]:.3f}", f"{taken / limits[way]:.1f}")
     console.print(table)
     distant = Runtime(msgspec.structs.replace(settings, data_dir=str(folder / "another-node")))
-    by_call = Raylite(open_handle(distant, entry, client_region(settings)), "raylite, remote reads")
+    by_call = Raylite(open_database_handle(distant, entry, client_region(settings)), "raylite, remote reads")
     found = await in_turns([Raylite(stream), by_call, *peers])
     show_turns(console, found)
     bulk = await _rows(console, stream, folder)

@@ -16,10 +16,10 @@ import msgspec
 
 from raylite.policies.errors import BookmarkError
 
-DIGEST_BYTES = 12
-HISTORY_ID_BYTES = 4
-_PACKED_LAYOUT = struct.Struct(f">IQ{HISTORY_ID_BYTES}s{DIGEST_BYTES}s")
-PACKED_BOOKMARK_BYTES = _PACKED_LAYOUT.size
+LOG_DIGEST_BYTES = 12
+DATABASE_ID_HASH_BYTES = 4
+_PACKED_BOOKMARK_STRUCT = struct.Struct(f">IQ{DATABASE_ID_HASH_BYTES}s{LOG_DIGEST_BYTES}s")
+PACKED_BOOKMARK_BYTES = _PACKED_BOOKMARK_STRUCT.size
 _PARSE_AND_FORMAT_CACHE_ENTRIES = 256
 """Size of the caches for parsing and formatting bookmarks. Consecutive queries often carry the same bookmark."""
 _BOOKMARK_PATTERN = re.compile(r"([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})([0-9a-f]{24})")
@@ -57,11 +57,11 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
     @classmethod
     def unpack(cls, packed: bytes | memoryview) -> Bookmark:
         """Decode a bookmark from the `PACKED_BOOKMARK_BYTES` bytes that `pack` returns."""
-        return cls(*_PACKED_LAYOUT.unpack(packed))
+        return cls(*_PACKED_BOOKMARK_STRUCT.unpack(packed))
 
     def pack(self) -> bytes:
         """Encode the bookmark in `PACKED_BOOKMARK_BYTES` bytes."""
-        return _PACKED_LAYOUT.pack(self.epoch, self.sequence, self.history, self.digest)
+        return _PACKED_BOOKMARK_STRUCT.pack(self.epoch, self.sequence, self.history, self.digest)
 
     def __str__(self) -> str:
         return _format_bookmark(self)
@@ -76,12 +76,12 @@ def _format_bookmark(bookmark: Bookmark) -> str:
 def initial_bookmark(database_id: str) -> Bookmark:
     """Return the bookmark of a database's empty log: epoch 0, sequence 0 and a digest of the database's id."""
     raw = database_id.encode()
-    history = blake2b(raw, digest_size=HISTORY_ID_BYTES, person=b"raylite-history").digest()
-    return Bookmark(0, 0, history, blake2b(raw, digest_size=DIGEST_BYTES).digest())
+    history = blake2b(raw, digest_size=DATABASE_ID_HASH_BYTES, person=b"raylite-history").digest()
+    return Bookmark(0, 0, history, blake2b(raw, digest_size=LOG_DIGEST_BYTES).digest())
 
 
 def extend_log_digest(digest: bytes, encoded: bytes | memoryview) -> bytes:
     """Return the log's running digest after the bytes `encoded`. It is BLAKE2b of `digest` followed by those bytes."""
-    state = blake2b(digest, digest_size=DIGEST_BYTES)
+    state = blake2b(digest, digest_size=LOG_DIGEST_BYTES)
     state.update(encoded)
     return state.digest()

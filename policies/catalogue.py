@@ -102,12 +102,12 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     state: DatabaseState = DatabaseState.ACTIVE
 
     @property
-    def primary_host(self) -> str:
+    def primary_host_actor(self) -> str:
         """The name of the host actor that runs the primary, or "" if it has its own Ray actor or is not running."""
         return self.hosts_by_actor.get(primary_name(self.name), "")
 
     @property
-    def hosts_of_expected_actors(self) -> dict[str, str]:
+    def host_actor_by_primary_or_replica(self) -> dict[str, str]:
         """A map from the name of each primary or replica that should be running to the name of its host actor.
 
         The primary comes first. The value is "" for a primary or replica that has its own Ray actor.
@@ -128,7 +128,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
             self, state=state, is_hibernating=not state.is_awake, hosts_by_actor={}, on_demand_regions=()
         )
 
-    def with_hosts(self, hosts: Mapping[str, str]) -> DatabaseEntry:
+    def with_host_actor_assignments(self, hosts: Mapping[str, str]) -> DatabaseEntry:
         """Return a copy of this catalogue entry that assigns its primary and replicas to host actors.
 
         `hosts` maps the name of a primary or replica to the name of its host actor. If the primary is in

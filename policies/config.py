@@ -140,7 +140,7 @@ def _format_size(size_bytes: int) -> str:
 DEFAULT_CONFIG = Config()
 
 
-def checked_overrides(given: Mapping[str, float | str] | Config | None) -> dict[str, float | str]:
+def validate_setting_overrides(given: Mapping[str, float | str] | Config | None) -> dict[str, float | str]:
     """Validate each setting in `given` separately, and return the values by setting name.
 
     If `given` is a `Config`, the result has every setting.
@@ -162,19 +162,21 @@ def checked_overrides(given: Mapping[str, float | str] | Config | None) -> dict[
     return dict(given)
 
 
-def checked_config(given: Mapping[str, float | str] | Config | None, base: Config = DEFAULT_CONFIG) -> Config:
+def config_with_overrides(
+    given: Mapping[str, float | str] | Config | None, base: Config = DEFAULT_CONFIG
+) -> Config:
     """Return `base` with the given settings replaced. Raise `ParameterError` if the result is invalid."""
-    values: dict[str, Any] = msgspec.structs.asdict(base) | checked_overrides(given)
+    values: dict[str, Any] = msgspec.structs.asdict(base) | validate_setting_overrides(given)
     return Config(**values)
 
 
-def changed_settings(config: Config) -> dict[str, float | str]:
+def non_default_settings(config: Config) -> dict[str, float | str]:
     """Return the settings that differ from their defaults."""
     values = msgspec.structs.asdict(config)
     return {name: value for name, value in values.items() if value != getattr(DEFAULT_CONFIG, name)}
 
 
-def extra_takeover_seconds(config: Config) -> float:
+def lease_seconds_above_default(config: Config) -> float:
     """Return the seconds by which the configured leader lease exceeds the default one.
 
     A new primary may have to wait that much longer for its predecessor's lease to expire.
@@ -182,11 +184,13 @@ def extra_takeover_seconds(config: Config) -> float:
     return config.lease_seconds - DEFAULT_CONFIG.lease_seconds
 
 
-def check_running_config(given: Mapping[str, float | str] | Config | None, running: Config) -> None:
+def check_settings_match_running_config(
+    given: Mapping[str, float | str] | Config | None, running: Config
+) -> None:
     """Raise `NotAllowed` if a given setting differs from that of a running system, which cannot change it."""
     different = [
         f"{name} from {format_setting(getattr(running, name))} to {format_setting(value)}"
-        for name, value in checked_overrides(given).items()
+        for name, value in validate_setting_overrides(given).items()
         if value != getattr(running, name)
     ]
     if different:

@@ -10,7 +10,7 @@ import msgspec
 
 from raylite.policies.limits import MAX_COMMIT_HISTORY_SAMPLES
 
-_LAG_ROUNDING_LEADING_DIGITS = (1, 2, 5)
+_LAG_ROUNDING_STEPS_PER_DECADE = (1, 2, 5)
 
 
 class ActorHealth(msgspec.Struct, frozen=True):
@@ -33,19 +33,22 @@ class CommitHistory:
     """
 
     def __init__(self) -> None:
-        self._timed_bookmarks: list[tuple[float, str]] = []
+        self._first_seen_times_and_bookmarks: list[tuple[float, str]] = []
 
     def record_commit(self, bookmark: str, now: float) -> None:
         """Record that the primary had committed this bookmark by the time `now`."""
-        if self._timed_bookmarks and bookmark <= self._timed_bookmarks[-1][1]:
+        if self._first_seen_times_and_bookmarks and bookmark <= self._first_seen_times_and_bookmarks[-1][1]:
             return
-        if len(self._timed_bookmarks) >= MAX_COMMIT_HISTORY_SAMPLES:
-            del self._timed_bookmarks[1::2]
-        self._timed_bookmarks.append((now, bookmark))
+        if len(self._first_seen_times_and_bookmarks) >= MAX_COMMIT_HISTORY_SAMPLES:
+            del self._first_seen_times_and_bookmarks[1::2]
+        self._first_seen_times_and_bookmarks.append((now, bookmark))
 
     def has_commit_after(self, bookmark: str) -> bool:
         """Return whether the primary is known to have committed a log entry after this bookmark."""
-        return bool(self._timed_bookmarks) and self._timed_bookmarks[-1][1] > bookmark
+        return (
+            bool(self._first_seen_times_and_bookmarks)
+            and self._first_seen_times_and_bookmarks[-1][1] > bookmark
+        )
 
     def lag_ms(self, bookmark: str, now: float) -> float:
         """Return the lag of a replica at this bookmark: the time since the primary was first seen with a later commit.
@@ -54,13 +57,15 @@ class CommitHistory:
 
         The time is rounded up to 1, 2, 5, 10, 20, ... seconds, so that clients do not get a route update every second.
         """
-        beyond = next((seen for seen, committed in self._timed_bookmarks if committed > bookmark), now)
+        beyond = next(
+            (seen for seen, committed in self._first_seen_times_and_bookmarks if committed > bookmark), now
+        )
         return 1000 * round_up_lag_seconds(now - beyond) if now - beyond >= 1 else 0.0
 
 
 def round_up_lag_seconds(seconds: float) -> float:
     """Round up to the next number of the series 1, 2, 5, 10, 20, 50, ..."""
     unit = 1
-    while seconds > _LAG_ROUNDING_LEADING_DIGITS[-1] * unit:
+    while seconds > _LAG_ROUNDING_STEPS_PER_DECADE[-1] * unit:
         unit *= 10
-    return float(next(step * unit for step in _LAG_ROUNDING_LEADING_DIGITS if seconds <= step * unit))
+    return float(next(step * unit for step in _LAG_ROUNDING_STEPS_PER_DECADE if seconds <= step * unit))

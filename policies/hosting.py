@@ -13,14 +13,14 @@ import msgspec
 from raylite.policies.errors import ParameterError
 from raylite.policies.system import PrimaryConfig, ReplicaConfig, primary_name, replica_name
 
-HOST_NAME_PREFIX = "host:"
+HOST_ACTOR_NAME_PREFIX = "host:"
 ASSIGNMENT_VERSION_COUNTER_BITS = 32
 """The number of low bits of `HostAssignments.version` that count messages.
 
 The higher bits hold the registry's epoch.
 """
 
-GuestConfig = PrimaryConfig | ReplicaConfig
+PrimaryOrReplicaConfig = PrimaryConfig | ReplicaConfig
 
 
 class PlacementMode(enum.StrEnum):
@@ -58,7 +58,7 @@ class HostAssignments(msgspec.Struct, frozen=True):
     """
 
     version: int
-    actors_to_open: tuple[GuestConfig, ...] = ()
+    actors_to_open: tuple[PrimaryOrReplicaConfig, ...] = ()
     actors_to_close: tuple[str, ...] = ()
     is_complete_list: bool = False
     full_list_request_id: int = 0
@@ -104,17 +104,17 @@ class GuestMissing(msgspec.Struct, frozen=True):
     """A host actor's response to a call that is addressed to a primary or replica which it does not run."""
 
 
-def registry_epoch_of(version: int) -> int:
+def registry_epoch_from_version(version: int) -> int:
     """Return the registry's epoch, which is stored in the high bits of a `HostAssignments.version`."""
     return version >> ASSIGNMENT_VERSION_COUNTER_BITS
 
 
-def host_name(region: str, number: int) -> str:
+def host_actor_name(region: str, number: int) -> str:
     """Return the Ray actor name of one of a region's shared hosts."""
-    return f"{HOST_NAME_PREFIX}{region}:{number}"
+    return f"{HOST_ACTOR_NAME_PREFIX}{region}:{number}"
 
 
-def guest_name(config: GuestConfig) -> str:
+def primary_or_replica_name(config: PrimaryOrReplicaConfig) -> str:
     """Return the name of the primary or replica that has this configuration."""
     if isinstance(config, PrimaryConfig):
         return primary_name(config.database)

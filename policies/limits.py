@@ -52,16 +52,16 @@ MAX_APPEND_MESSAGE_BYTES = 1 << 20
 """Maximum size of the chunks in one append message. A message can always hold one chunk."""
 MAX_INFLIGHT_BYTES_PER_PEER = 8 << 20
 """Maximum size of the chunks that a leader has sent to one peer and that the peer has not acknowledged."""
-REPLICA_EARLY_SEND_THRESHOLD_CHUNKS = 64
+MAX_CHUNKS_WITHHELD_FROM_REPLICAS = 64
 """Number of uncommitted log chunks above which the primary sends chunks to replicas before they are committed.
 
 Below this number, a replica receives the chunks together with the news of their commit.
 """
 IN_MEMORY_LOG_BYTES = 32 << 20
 """Size of the recent chunks that a leader keeps in memory for peers that lag."""
-MAX_UNCOMMITTED_CHUNKS = 4096
+MAX_UNCOMMITTED_LOG_CHUNKS = 4096
 """Maximum number of log chunks that may wait for a quorum. Above it, the thread that runs writes pauses."""
-FOLLOWER_LOG_READ_BYTES = 4 << 20
+FOLLOWER_LOG_BYTES_PER_READ = 4 << 20
 """Size of the log data that one request reads from a follower."""
 LEASE_SECONDS = 2.0
 """The shortest leader lease of a primary that an operator can set.
@@ -74,7 +74,7 @@ HEARTBEAT_SECONDS = 0.3
 """Interval at which a leader sends heartbeats to its peers."""
 PRIMARY_TICK_SECONDS = 0.1
 """Interval at which a primary checks its heartbeats and deadlines."""
-QUORUM_CHECK_REUSE_SECONDS = LEASE_SECONDS / 8
+QUORUM_CHECK_CACHE_SECONDS = LEASE_SECONDS / 8
 """Time for which a primary reuses a successful check that a quorum of followers responds."""
 PEER_UNRESPONSIVE_SECONDS = 1.5
 """Time without a response after which a follower counts as unresponsive."""
@@ -86,18 +86,18 @@ RESTART_WAIT_SECONDS = 10.0
 """After followers restart, the time that a database waits for its missing followers before it opens."""
 MIN_FOLLOWER_WAIT_AFTER_RESTART_SECONDS = 1.0
 """Minimum time that a new primary waits for missing followers after a restart, so that distant ones can respond."""
-COMMITTED_ENTRY_SEARCH_SECONDS = 3.0
+TAKEOVER_LOG_SEARCH_TIMEOUT_SECONDS = 3.0
 """Time that a new primary without all its followers has to find committed entries in cold storage and local files."""
-MIN_TAKEOVER_EPOCH_JUMP = 256
+MIN_EPOCHS_SKIPPED_ON_TAKEOVER = 256
 """Minimum number of epochs that a new primary skips if it stops waiting for absent followers.
 
 The absent followers may already have seen the skipped epochs.
 """
-MAX_TAKEOVER_EPOCH_JUMP = 1280
+MAX_EPOCHS_SKIPPED_ON_TAKEOVER = 1280
 """Maximum number of epochs that a new primary skips if it stops waiting for absent followers."""
 MAX_KEPT_LOG_DIGESTS = 65_536
 """Number of recent log positions whose digests a primary or replica keeps, to validate bookmarks exactly."""
-MAX_EPOCH_TABLE_ENTRIES = 1000
+MAX_KEPT_EPOCH_START_POSITIONS = 1000
 """Number of epochs whose first position a log records, to validate bookmarks whose digests are no longer kept."""
 
 # Queries
@@ -131,7 +131,7 @@ SLOW_QUERY_THRESHOLD_SECONDS = 0.05
 
 This applies to a query on the event loop, on the connection that is reserved for fast reads, or in a group commit.
 """
-WORKER_THREAD_BLOCKING_WAIT_SECONDS = 0.003
+MAX_LOOP_BLOCK_FOR_THREAD_SECONDS = 0.003
 """Time that the event loop blocks while it waits for a worker thread's result, before it handles other events."""
 MAX_CONCURRENT_SLOW_READS = 4
 """Number of slow reads that a primary or replica runs at a time. One more connection is reserved for fast reads."""
@@ -223,13 +223,13 @@ FEED_KEEP_BYTES = 1 << 30
 """Default size above which the change feed discards its oldest changes."""
 FEED_TABLES = 256
 """Maximum number of tables in one database's change feed."""
-FEED_RECORD_BYTES = 256 << 10
+MAX_CHANGE_FEED_ROW_BYTES = 256 << 10
 """Maximum size of one row of the change feed's table. A larger change is split over several rows."""
-FEED_EXTRA_TRIM_BYTES_PER_WRITE = 2 * FEED_RECORD_BYTES
+FEED_EXTRA_TRIM_BYTES_PER_WRITE = 2 * MAX_CHANGE_FEED_ROW_BYTES
 """Bytes of old changes that one write may delete from the change feed, in addition to as many as it appends."""
-FEED_PAGE_BYTES = 4 * FEED_RECORD_BYTES
+CHANGE_FEED_BYTES_PER_READ = 4 * MAX_CHANGE_FEED_ROW_BYTES
 """Approximate size of the rows that a consumer reads from the change feed in one query."""
-FEED_PAGE_ROWS = 1000
+CHANGE_FEED_ROWS_PER_READ = 1000
 """Maximum number of rows that a consumer reads from the change feed's table in one query."""
 
 # Vector search
@@ -278,13 +278,13 @@ MAX_TABLE_LOAD_COLUMNS = 2000
 """Maximum number of columns in a table that `Database.load` fills."""
 TABLE_LOAD_CHUNK_BYTES = 512 << 10
 """Approximate size of the Arrow data or text that `Database.load` converts at a time."""
-TABLE_LOAD_CHUNK_VALUES = 100_000
+MAX_VALUES_PER_TABLE_LOAD_CHUNK = 100_000
 """Maximum number of values that `Database.load` converts at a time, because each becomes a Python object."""
 MAX_EXCEL_SHARED_STRINGS_BYTES = 256 << 20
 """Maximum uncompressed size of the shared strings of an Excel workbook, which `Database.load` holds in memory."""
 MAX_EXCEL_COMPRESSION_RATIO = 250
 """Maximum compression ratio of a part of an Excel workbook that is larger than 8 MiB."""
-DATASET_WRITE_RETRY_SECONDS = 60.0
+RAY_DATA_WRITE_RETRY_SECONDS = 60.0
 """Time for which `write_dataset` retries a step while the database is unavailable."""
 STAGED_ROWS_EXPIRY_SECONDS = 48 * 3600.0
 """Time without a write after which the staged rows of an unfinished `write_dataset` call count as abandoned."""
@@ -350,7 +350,7 @@ TOKENS_SECONDS = 2.0
 # Routing
 ROUTING_LATENCY_TIE_MS = 5.0
 """Difference between round-trip times below which routing treats two replicas as equally near."""
-ROUND_TRIP_SAMPLES = 8
+ROUND_TRIP_SAMPLES_PER_PEER = 8
 """Number of recent round trips whose minimum is a peer's latency.
 
 They are at most `PEER_UNRESPONSIVE_SECONDS` apart.
@@ -376,7 +376,7 @@ FOLLOWER_GONE_SECONDS = 600.0
 """Time after which an unresponsive follower is replaced, if another follower is available."""
 UNUSED_COPY_SECONDS = 3 * 24 * 3600.0
 """Time after which a node deletes a cached database file that has not been used."""
-MEMBERSHIP_CHECK_SECONDS = 600.0
+IDLE_LOG_MEMBERSHIP_CHECK_SECONDS = 600.0
 """Time without writes to a database's log after which a follower asks the registry whether it is still a member."""
 DATABASES_PER_MEMBERSHIP_CHECK = 16
 """Maximum number of databases about which a follower asks in one request whether it is still a member."""
@@ -384,7 +384,7 @@ FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS = 600.0
 """Time that a request to replace a follower waits for the new follower to catch up."""
 MEMBERSHIP_LOOKUP_DELAY_SECONDS = 2.0
 """Time without votes from a quorum after which a starting primary looks up the database's current members."""
-JOURNAL_INDEXED_SEGMENTS = 3
+JOURNAL_SEGMENTS_INDEXED_IN_MEMORY = 3
 """Number of its newest journal files whose chunks a follower indexes in memory. It scans older files on demand."""
 JOURNAL_CLEANUP_INTERVAL_SECONDS = 1.0
 """Minimum interval at which a follower looks for journal files that it can delete."""
@@ -447,9 +447,9 @@ MAX_COLD_OBJECT_BYTES = 256 << 20
 """Maximum size of an object that is read from cold storage into memory."""
 OBJECT_STORE_TIMEOUT_SECONDS = 60.0
 """Timeout of one call to the object store, including the store client's own retries."""
-PUT_CONFLICT_MAX_ATTEMPTS = 5
+OBJECT_PUT_CONFLICT_MAX_ATTEMPTS = 5
 """Maximum number of attempts of an object store PUT that conflicts with a concurrent request (HTTP 409)."""
-PUT_CONFLICT_RETRY_SECONDS = 0.1
+OBJECT_PUT_CONFLICT_RETRY_SECONDS = 0.1
 """Longest pause before the first retry of an object store PUT that had a conflict.
 
 It doubles for each further retry.
@@ -458,17 +458,17 @@ MAX_HUNG_OBJECT_STORE_CALLS = 16
 """Maximum number of object store calls that have timed out but not returned. At this number, new calls are refused."""
 RESTORE_PREFETCH_OBJECTS = 4
 """Number of objects that a restore downloads from cold storage before it needs them."""
-COLD_RETRY_SECONDS = 1.0
+COLD_STORAGE_FIRST_RETRY_SECONDS = 1.0
 """Pause before the first retry of failed work on cold storage."""
-COLD_LONGEST_RETRY_SECONDS = 60.0
+COLD_STORAGE_MAX_RETRY_SECONDS = 60.0
 """Longest pause between retries of failed work on cold storage."""
-COLD_CATCH_UP_DONE_THRESHOLD_SECONDS = 5.0
+COLD_CATCH_UP_FINAL_ROUND_SECONDS = 5.0
 """If a round of catching up from cold storage takes less time than this, the rest of the log comes from replication."""
-COLD_ENTRY_VALIDATION_TIMEOUT_SECONDS = 5.0
+ARCHIVED_LOG_VALIDATION_WAIT_SECONDS = 5.0
 """Time that a starting replica waits for the primary to validate the log entries it loaded from cold storage."""
 DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
-COMPACTION_DELAY_SECONDS = 60.0
+LOG_COMPACTION_DELAY_SECONDS = 60.0
 """Minimum time for which followers keep log entries after the upload to cold storage, since new replicas need them.
 
 The entries are kept for at most twice this time.
@@ -484,7 +484,7 @@ MAX_FOLLOWER_CLOCK_SKEW_SECONDS = 1.0
 
 Beyond it, the primary takes the timestamps of its log entries from the followers' clocks.
 """
-RECOVERY_EPOCH_JUMP = 1 << 16
+EPOCHS_SKIPPED_ON_COLD_RECOVERY = 1 << 16
 """Number of epochs that a database skips when it is rebuilt from cold storage alone.
 
 The lost log may have used them.
@@ -531,7 +531,7 @@ MAX_PENDING_HANDSHAKES = 128
 """Maximum number of a server's connections that are still in the handshake. One more closes the oldest."""
 MAX_REQUESTS_PER_CONNECTION = 8192
 """Maximum number of requests in flight in one direction of a connection."""
-WRITE_BUFFER_BYTES = 1 << 20
+SOCKET_WRITE_BUFFER_BYTES = 1 << 20
 """Size of a connection's write buffer above which `drain` waits and responses are held back."""
 MAX_UNSENT_BYTES_PER_CONNECTION = MAX_FRAME_BYTES
 """Size of a connection's unsent data above which it accepts no new request."""
@@ -549,7 +549,7 @@ CONNECT_TIMEOUT_SECONDS = 3.0
 """Time to find an actor's network address, or to connect to it."""
 ACTOR_CALL_TIMEOUT_SECONDS = 10.0
 """Default timeout of a control call to an actor."""
-STATUS_TIMEOUT_SECONDS = 5.0
+ACTOR_STATUS_TIMEOUT_SECONDS = 5.0
 """Time that an actor has to report its status or metrics."""
 BOOTSTRAP_WAIT_SECONDS = 300.0
 """Time that a process waits while another process bootstraps the system."""
@@ -557,7 +557,7 @@ ACTOR_START_TIMEOUT_SECONDS = 60.0
 """Time that a new Ray actor has to start and respond."""
 PROCESS_START_TIMEOUT_SECONDS = 300.0
 """Time that a Ray node, or an actor's process, has to start on a busy machine."""
-CATALOGUE_PAGE_ROWS = 10_000
+CATALOGUE_ROWS_PER_QUERY = 10_000
 """Number of databases that the registry reads from its catalogue in one query."""
 ROUTE_LONG_POLL_SECONDS = 20.0
 """Longest wait of a client's long poll for route changes."""
@@ -569,13 +569,13 @@ HIBERNATED_LOG_AUDIT_PAUSE_SECONDS = 60.0
 """Pause between two passes of the registry's audit, which checks that followers hold the hibernating databases."""
 HIBERNATED_LOGS_PER_AUDIT_REQUEST = 10_000
 """Maximum number of hibernating databases whose logs the registry checks with one request to a follower."""
-MIN_AWAKE_SECONDS = 5.0
+MIN_AWAKE_BEFORE_HIBERNATE_SECONDS = 5.0
 """Minimum time for which a database stays awake after a wake."""
 REHIBERNATE_AFTER_REPAIR_SECONDS = 60.0
 """Time for which the registry tries to hibernate a database again after it has woken the database for a repair."""
-MAX_WAKES_FOR_REPAIR_PER_NODE = 4
+MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE = 4
 """Maximum number of hibernating databases per node that the registry wakes at a time to repair their followers."""
-QUIESCE_TIMEOUT_SECONDS = 30.0
+PRIMARY_QUIESCE_TIMEOUT_SECONDS = 30.0
 """Time that a quiescing primary has to commit and upload its last writes. Otherwise it resumes serving."""
 LAST_UPLOAD_SECONDS = 30.0
 """Time that a deleted database has to upload its last writes, which `raylite undelete` restores."""
@@ -594,13 +594,13 @@ RAY_HEAD_DOWN_THRESHOLD_SECONDS = 10.0
 """Time without a response to a probe after which new requests to Ray's head node fail at once, until it responds."""
 MAX_RESTART_HISTORY_ENTRIES = 100
 """Maximum number of actor restarts that the cluster remembers for `raylite status`."""
-RESTART_HISTORY_SECONDS = 86_400.0
+RESTART_HISTORY_RETENTION_SECONDS = 86_400.0
 """Age after which `raylite status` no longer shows a restart."""
 
 # Supervision
 MAX_UNRESPONSIVE_PRIMARIES_PER_REPORT = 1000
 """Maximum number of databases in one of a follower's reports to the registry about unresponsive primaries."""
-RESEND_LOG_DROP_DELAY_SECONDS = 30.0
+DROP_LOG_REQUEST_RESEND_SECONDS = 30.0
 """Delay after a database's deletion before its followers are told again to drop its log.
 
 By then, none of the database's actors can still be starting.
@@ -615,7 +615,7 @@ LIVENESS_CHECK_TIMEOUT_SECONDS = 2.0
 """Time that an actor has to respond to a liveness check. A registry that does not, and holds no lease, may be hung."""
 EXTRA_FOLLOWER_START_DELAY_SECONDS = 60.0
 """Time with fewer than five followers on live nodes after which more followers are started for new databases."""
-CONCURRENT_RECONCILIATIONS = 16
+MAX_DATABASES_RECONCILED_AT_ONCE = 16
 """Maximum number of databases that the registry reconciles in the background, or recovers, at a time."""
 REGISTRY_MAINTENANCE_INTERVAL_SECONDS = 3.0
 """Interval at which the registry looks for new Ray nodes, and verifies that the routing actor has the routing table."""
@@ -631,23 +631,23 @@ MAX_MISSED_HEALTH_POLLS = 3
 """Number of consecutive polls without a response after which a replica is reported to the registry."""
 
 # Draining
-DRAIN_CHECK_SECONDS = 1.0
+NODE_DRAIN_POLL_INTERVAL_SECONDS = 1.0
 """Interval at which the registry checks for Ray's drain notices, and for the progress of a drain."""
 DRAINED_NODE_RECHECK_SECONDS = 10.0
 """Interval at which the registry verifies that the drained nodes still run none of raylite's actors."""
 DRAIN_TRANSACTION_SECONDS = 10.0
 """Time that open transactions and cursors have to finish before their primary leaves a draining node."""
-DRAIN_DOWNLOAD_TIMEOUT_SECONDS = 3600.0
+NODE_DRAIN_DB_COPY_TIMEOUT_SECONDS = 3600.0
 """Time that the drain of a Ray node waits for a database to be downloaded to the node to which its primary moves."""
 DRAIN_WAIT_SECONDS = 600.0
 """Default time that `raylite drain` waits. The drain continues afterwards."""
 
-DEFAULT_FAN_OUT_CONCURRENCY = 16
+DEFAULT_MULTI_DATABASE_CONCURRENCY = 16
 """Default number of databases that an operation on many databases, such as `query_all`, works on at a time.
 
 The number is high enough to hide round trips, and low enough to leave capacity for other clients.
 """
-MAX_FAN_OUT_CONCURRENCY = 256
+MAX_MULTI_DATABASE_CONCURRENCY = 256
 """Maximum number of databases that an operation on many databases, such as `query_all`, works on at a time.
 
 Each of these databases must be running, so the number is below a shared host's capacity.
@@ -656,10 +656,10 @@ Each of these databases must be running, so the number is below a shared host's 
 assert LEASE_CLOCK_DRIFT_SECONDS < LEASE_SECONDS / 2
 assert HEARTBEAT_SECONDS * 4 < LEASE_SECONDS
 assert MAX_LOG_CHUNK_BYTES <= MAX_APPEND_MESSAGE_BYTES <= MAX_INFLIGHT_BYTES_PER_PEER <= IN_MEMORY_LOG_BYTES
-assert FOLLOWER_LOG_READ_BYTES >= MAX_LOG_CHUNK_BYTES
+assert FOLLOWER_LOG_BYTES_PER_READ >= MAX_LOG_CHUNK_BYTES
 assert BOOKMARK_WAIT_SECONDS < CONFIRM_SECONDS
 assert WAL_CHECKPOINT_BYTES < WAL_PAUSE_BYTES < WAL_SNAPSHOT_BYTES
-assert MAX_UNCOMMITTED_CHUNKS < MAX_REQUESTS_PER_CONNECTION
-assert WRITE_BUFFER_BYTES <= MAX_INFLIGHT_BYTES_PER_PEER <= MAX_UNSENT_BYTES_PER_CONNECTION
+assert MAX_UNCOMMITTED_LOG_CHUNKS < MAX_REQUESTS_PER_CONNECTION
+assert SOCKET_WRITE_BUFFER_BYTES <= MAX_INFLIGHT_BYTES_PER_PEER <= MAX_UNSENT_BYTES_PER_CONNECTION
 assert COLD_COMPRESSION_BLOCK_BYTES + MAX_LOG_CHUNK_BYTES < COLD_SEGMENT_BYTES < COLD_WAITING_BYTES
 assert COLD_SNAPSHOT_TIMEOUT_SECONDS * 2 < UNREFERENCED_OBJECT_GRACE_SECONDS <= COLD_RETENTION_SECONDS

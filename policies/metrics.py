@@ -12,12 +12,12 @@ class MetricInfo(NamedTuple):
     description: str
 
 
-DATABASE_LABEL_OF_HOST_METRICS: Final = "_hosted"
+HOST_ACTOR_DATABASE_LABEL_VALUE: Final = "_hosted"
 """The `database` label of a host's metrics. No user's database can have this name."""
 
 _QUERY_SERVING_ROLES: Final = "primary, replica, host"
 _WRITING_ROLES: Final = "primary, host"
-_LATENCY_DESCRIPTION: Final = (
+_QUERY_LATENCY_DESCRIPTION: Final = (
     "latency of successful queries, from arrival to response, including the quorum wait"
 )
 
@@ -39,9 +39,9 @@ METRICS: Final = {
         _QUERY_SERVING_ROLES, "Estimated rows written. The count can differ from D1's."
     ),
     "raylite_query_seconds_bucket": MetricInfo(
-        _QUERY_SERVING_ROLES, f"Histogram of the {_LATENCY_DESCRIPTION}."
+        _QUERY_SERVING_ROLES, f"Histogram of the {_QUERY_LATENCY_DESCRIPTION}."
     ),
-    "raylite_query_seconds_sum": MetricInfo(_QUERY_SERVING_ROLES, f"Total {_LATENCY_DESCRIPTION}."),
+    "raylite_query_seconds_sum": MetricInfo(_QUERY_SERVING_ROLES, f"Total {_QUERY_LATENCY_DESCRIPTION}."),
     "raylite_query_seconds_count": MetricInfo(_QUERY_SERVING_ROLES, "Successful queries."),
     "raylite_queries_under_way": MetricInfo(_QUERY_SERVING_ROLES, "Queries in flight."),
     "raylite_wal_bytes": MetricInfo(_QUERY_SERVING_ROLES, "Size of the SQLite write-ahead log."),

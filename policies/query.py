@@ -122,7 +122,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
         step: The number of earlier queries in that transaction. Step 0 begins it.
         only_reads: The client is not permitted to write.
         recalls: The session's `last_insert_rowid()` and `changes()`. With None they are those of the latest write.
-        expect_read: Run on a read-only connection. If the query would write, the response is `NEEDS_WRITER`.
+        expect_read: Run on a read-only connection. If the query would write, the response is `RESEND_AS_WRITE_RESPONSE`.
         watch: Set if the query is a long poll.
     """
 
@@ -210,7 +210,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
     bookmark: str = ""
 
 
-NEEDS_WRITER: Final = Failure("NeedsWriter", ())
+RESEND_AS_WRITE_RESPONSE: Final = Failure("NeedsWriter", ())
 """The response to a query that was sent as a read (`expect_read`) but turned out to write.
 
 Nothing was applied, and the client resends the query as a write.

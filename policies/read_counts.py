@@ -15,7 +15,7 @@ It is short compared with the refresh interval of `raylite top`.
 """
 MAX_STATEMENTS_PER_REPORT: Final = 256
 """Maximum number of distinct statements in a client's report of read statistics. Others count only in the totals."""
-OVERFLOW_STATEMENTS_KEY: Final = ""
+KEY_FOR_STATEMENTS_OVER_LIMIT: Final = ""
 """The key under which a report counts the statements that exceed `MAX_STATEMENTS_PER_REPORT`."""
 FIRST_LATENCY_BUCKET_LOG2_SECONDS: Final = -12
 """The first bucket of the latency histogram ends at 2 to this power, in seconds."""

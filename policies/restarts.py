@@ -20,7 +20,7 @@ class RestartCause(enum.StrEnum):
     HUNG = "replaced as hung"
 
 
-_CAUSES_BY_RAY_REASON: Final = {
+_CAUSES_BY_RAY_DEATH_REASON: Final = {
     "NODE_OUT_OF_MEMORY": RestartCause.MEMORY,
     "NODE_DIED": RestartCause.NODE_LOST,
     "SYSTEM_ERROR": RestartCause.CRASH,
@@ -34,7 +34,7 @@ def restart_cause_of_ray_death(reason: str) -> RestartCause | None:
 
     Such an actor was killed or left on purpose, or it could not be scheduled or constructed.
     """
-    return _CAUSES_BY_RAY_REASON.get(reason)
+    return _CAUSES_BY_RAY_DEATH_REASON.get(reason)
 
 
 class Restart(msgspec.Struct, frozen=True):
@@ -55,10 +55,10 @@ class Restart(msgspec.Struct, frozen=True):
 
 def recent_restarts(history: Iterable[Restart], now: float) -> tuple[Restart, ...]:
     """Return the restarts that are recent enough for `raylite status` to show."""
-    return tuple(one for one in history if now - one.time <= limits.RESTART_HISTORY_SECONDS)
+    return tuple(one for one in history if now - one.time <= limits.RESTART_HISTORY_RETENTION_SECONDS)
 
 
-def history_with_restart(history: Iterable[Restart], new: Restart) -> tuple[Restart, ...]:
+def add_restart_to_history(history: Iterable[Restart], new: Restart) -> tuple[Restart, ...]:
     """Add a restart to a history, newest first. An actor that keeps crashing takes only one entry."""
     kept = recent_restarts(history, new.time)
     same = [one for one in kept if (one.actor, one.cause) == (new.actor, new.cause)]

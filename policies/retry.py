@@ -6,7 +6,7 @@ import enum
 from typing import Final
 
 
-class AttemptEvent(enum.StrEnum):
+class WriteAttemptEvent(enum.StrEnum):
     """An event in one of a client's attempts to send a write to the primary."""
 
     SENT = enum.auto()
@@ -36,25 +36,25 @@ class WriteAttemptState(enum.StrEnum):
         """Whether the write may or may not have been applied, which a client that gives up now must report."""
         return self in (WriteAttemptState.IN_FLIGHT, WriteAttemptState.IN_DOUBT)
 
-    def next_state(self, event: AttemptEvent) -> WriteAttemptState:
+    def next_state(self, event: WriteAttemptEvent) -> WriteAttemptState:
         """Return the state of the write after this event.
 
         Raises:
             RuntimeError: The event cannot happen in this state.
         """
-        state = RETRY_TRANSITIONS.get((self, event))
+        state = WRITE_ATTEMPT_STATE_TRANSITIONS.get((self, event))
         if state is None:
             raise RuntimeError(f"a write in state {self.name} cannot have the event {event.name}")
         return state
 
 
-RETRY_TRANSITIONS: Final = {
-    (WriteAttemptState.NOT_APPLIED, AttemptEvent.SENT): WriteAttemptState.IN_FLIGHT,
-    (WriteAttemptState.IN_FLIGHT, AttemptEvent.REJECTED): WriteAttemptState.NOT_APPLIED,
-    (WriteAttemptState.IN_FLIGHT, AttemptEvent.LOST): WriteAttemptState.IN_DOUBT,
-    (WriteAttemptState.IN_FLIGHT, AttemptEvent.ANSWERED): WriteAttemptState.DONE,
-    (WriteAttemptState.IN_DOUBT, AttemptEvent.SENT): WriteAttemptState.IN_DOUBT,
-    (WriteAttemptState.IN_DOUBT, AttemptEvent.REJECTED): WriteAttemptState.IN_DOUBT,
-    (WriteAttemptState.IN_DOUBT, AttemptEvent.LOST): WriteAttemptState.IN_DOUBT,
-    (WriteAttemptState.IN_DOUBT, AttemptEvent.ANSWERED): WriteAttemptState.DONE,
+WRITE_ATTEMPT_STATE_TRANSITIONS: Final = {
+    (WriteAttemptState.NOT_APPLIED, WriteAttemptEvent.SENT): WriteAttemptState.IN_FLIGHT,
+    (WriteAttemptState.IN_FLIGHT, WriteAttemptEvent.REJECTED): WriteAttemptState.NOT_APPLIED,
+    (WriteAttemptState.IN_FLIGHT, WriteAttemptEvent.LOST): WriteAttemptState.IN_DOUBT,
+    (WriteAttemptState.IN_FLIGHT, WriteAttemptEvent.ANSWERED): WriteAttemptState.DONE,
+    (WriteAttemptState.IN_DOUBT, WriteAttemptEvent.SENT): WriteAttemptState.IN_DOUBT,
+    (WriteAttemptState.IN_DOUBT, WriteAttemptEvent.REJECTED): WriteAttemptState.IN_DOUBT,
+    (WriteAttemptState.IN_DOUBT, WriteAttemptEvent.LOST): WriteAttemptState.IN_DOUBT,
+    (WriteAttemptState.IN_DOUBT, WriteAttemptEvent.ANSWERED): WriteAttemptState.DONE,
 }

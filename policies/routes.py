@@ -9,11 +9,11 @@ import msgspec
 from raylite.policies.catalogue import ActorPlacement, RouteEntry
 from raylite.policies.freshness import ActorHealth
 
-MAX_ROUTES_PER_CLIENT: Final = 10_000
+MAX_CACHED_ROUTES_PER_CLIENT: Final = 10_000
 """Maximum number of databases whose routes one client caches and subscribes to."""
 
-_ALIVE_HEALTH: Final = ActorHealth()
-_NOT_SERVING_HEALTH: Final = ActorHealth(alive=False)
+_HEALTH_OF_LIVE_ACTOR: Final = ActorHealth()
+_HEALTH_OF_DOWN_ACTOR: Final = ActorHealth(alive=False)
 
 
 class RouteChanges(msgspec.Struct, frozen=True):
@@ -42,9 +42,9 @@ def replicas_and_primary(route: RouteEntry) -> tuple[ActorPlacement, ...]:
     return (*route.replicas, route.primary)
 
 
-def assumed_health(route: RouteEntry, copy: ActorPlacement) -> ActorHealth:
+def actor_health_until_first_report(route: RouteEntry, copy: ActorPlacement) -> ActorHealth:
     """Return the health to assume for a primary or replica whose health the routing actor has not reported yet.
 
     A replica in a shared host counts as down, so that it gets no reads until it is ready to serve them.
     """
-    return _NOT_SERVING_HEALTH if copy.host and copy != route.primary else _ALIVE_HEALTH
+    return _HEALTH_OF_DOWN_ACTOR if copy.host and copy != route.primary else _HEALTH_OF_LIVE_ACTOR

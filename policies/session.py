@@ -62,7 +62,7 @@ class SessionState(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self.advance_bookmark(text), needs_primary=self.needs_primary)
 
 
-PRIMARY_ONLY_STATE = SessionState(needs_primary=True, always_primary=True)
+ALWAYS_PRIMARY_SESSION_STATE = SessionState(needs_primary=True, always_primary=True)
 """The state for queries without a session, which all go to the primary."""
 
 
@@ -77,7 +77,7 @@ def initial_session_state(constraint: str = FIRST_UNCONSTRAINED) -> SessionState
     if constraint == FIRST_PRIMARY:
         return SessionState(needs_primary=True)
     if constraint == ALWAYS_PRIMARY:
-        return PRIMARY_ONLY_STATE
+        return ALWAYS_PRIMARY_SESSION_STATE
     try:
         return SessionState(Bookmark.parse(constraint), constraint)
     except BookmarkError as error:

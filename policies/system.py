@@ -16,7 +16,7 @@ from raylite.policies.versions import DATA_FORMAT_VERSION
 
 SYSTEM_RECORD_VERSION = DATA_FORMAT_VERSION
 _DAY_SECONDS = 24 * 3600.0
-NO_REGION = "local"
+REGION_OF_UNLABELLED_NODES = "local"
 """The region of nodes without a region label."""
 STORAGE_NODE_LABEL = "raylite.io/storage"
 """The Ray node label that chooses (`true`) or excludes (`false`) a storage node."""
@@ -37,7 +37,7 @@ class Node(msgspec.Struct, frozen=True):
 
     Attributes:
         id: Ray's id, which changes when the node restarts.
-        region: The region label, or `NO_REGION`.
+        region: The region label, or `REGION_OF_UNLABELLED_NODES`.
         zone: The zone within the region, or "".
         address: The node's IP address.
         storage_label: The value of `STORAGE_NODE_LABEL`, or None without that label.
@@ -81,7 +81,7 @@ class FollowerLocation(msgspec.Struct, frozen=True):
 
     Attributes:
         zone: The zone within the region, or "".
-        suitability: The node's current suitability. Only `NodeSurveyor.follower_sites_on_live_nodes` sets it.
+        suitability: The node's current suitability. Only `NodeSurveyor.followers_on_live_nodes` sets it.
     """
 
     follower: str
@@ -154,7 +154,7 @@ class Settings(msgspec.Struct, frozen=True):
         return f"<settings of system {self.system_id} in {self.data_dir}>"  # without its key
 
 
-def checked_hibernate_seconds(seconds: float) -> float:
+def checked_hibernation_idle_seconds(seconds: float) -> float:
     """Validate and return the idle time, in seconds, after which a database hibernates.
 
     Raises `ParameterError` unless it is 0, which disables hibernation, or a finite number of at least 1.

@@ -22,7 +22,7 @@ All processes of a cluster must use the same version.
 """
 
 
-def check_stored_version(what: str, found: int, newest: int) -> None:
+def check_stored_format_version(what: str, found: int, newest: int) -> None:
     """Raise `UnsupportedVersion` unless stored data has a version from 1 to `newest`."""
     if not 1 <= found <= newest:
         raise unknown_format_error(

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from typing import Any
 
-    from raylite.actors.ports.client import LocalBackend, RayBackend, ReplicaReader
+    from raylite.actors.ports.client import LocalBackend, RayBackend, ReplicaFileReader
     from raylite.policies.config import Config
 
 _IN_PROCESS_READER_MODULE: Final = "raylite.actors.replica.in_process"
@@ -49,7 +49,7 @@ def node_region() -> str:
     return nodes.own_region_label() if nodes.is_connected() else ""
 
 
-def open_local_replica(directory: Path, config: Config) -> ReplicaReader | None:
+def open_local_replica(directory: Path, config: Config) -> ReplicaFileReader | None:
     """Open a running replica's files in `directory` on this node, for in-process reads.
 
     Return None if there is none.
@@ -61,7 +61,7 @@ def open_local_replica(directory: Path, config: Config) -> ReplicaReader | None:
     return InProcessReplica.find_live_replica(directory, config)
 
 
-def close_dead_replicas() -> None:
+def close_files_of_stopped_replicas() -> None:
     """Close the files of stopped replicas that this client opened for in-process reads, to free disk space."""
     if _IN_PROCESS_READER_MODULE in sys.modules:
         from raylite.actors.replica.in_process import InProcessReplica

@@ -15,22 +15,22 @@ from raylite.actors.cluster import handle_cache, head, nodes, ray_actors
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.platform import log
 from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.ports.rpc import ActorCall
+from raylite.actors.ports.rpc import ActorMethodCaller
 from raylite.policies import limits
 from raylite.policies.system import ROUTING_ACTOR_NAME
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
-def make_ray_peer_client(call_process: ActorCall) -> PeerActorClient:
+def make_ray_peer_client(call_process: ActorMethodCaller) -> PeerActorClient:
     """Return the client through which this process calls raylite's actors by name, using Ray.
 
     While Ray's head node is slow, it gets the actors' endpoints from the routing actor instead of looking them up.
     """
-    return PeerActorClient(call_process, _is_actor_lookup_slow)
+    return PeerActorClient(call_process, _should_avoid_gcs_actor_lookup)
 
 
-def _is_actor_lookup_slow(actor: str) -> bool:
+def _should_avoid_gcs_actor_lookup(actor: str) -> bool:
     """Return whether it is better to ask the routing actor for an actor's endpoint than to look the actor up in Ray.
 
     That is so if the head node is slow, the actor's handle is not cached, and the routing actor's handle is.
@@ -44,7 +44,7 @@ def _is_actor_lookup_slow(actor: str) -> bool:
 class RayActorEnvironment:
     """Gives an actor access to Ray and its own process. Implements `ActorEnvironment`. Pickled with the actor."""
 
-    def __init__(self, call_process: ActorCall) -> None:
+    def __init__(self, call_process: ActorMethodCaller) -> None:
         self._call_actor_process = call_process
 
     @cached_property
@@ -56,9 +56,9 @@ class RayActorEnvironment:
         """Return the address at which other nodes reach this node."""
         return str(ray.util.get_node_ip_address())
 
-    async def ensure_spare_worker_process(self, marker: Path) -> None:
+    async def ensure_idle_ray_worker(self, marker: Path) -> None:
         """Have Ray keep an idle worker process on this node, so that a replacement actor starts sooner."""
-        await ray_actors.ensure_spare_worker(
+        await ray_actors.prestart_idle_ray_worker(
             marker, partial(run_head_request, nodes.run_task_in_disposable_worker)
         )
 
@@ -66,7 +66,7 @@ class RayActorEnvironment:
         """Set a metric that Ray exports."""
         ray_actors.set_gauge(name, value, tags)
 
-    def start_log_file(self, folder: Path, actor: str) -> None:
+    def start_logging_to_file(self, folder: Path, actor: str) -> None:
         """Write this process's log to a file in `folder`."""
         log.start_logging(folder, actor)
 

@@ -23,7 +23,7 @@ from raylite.policies.system import ROUTING_ACTOR_NAME
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_PRELOADED_MODULES: Final = ("raylite.actors.cluster.launch", "raylite.actors.registry.registry")
+_ACTOR_MODULES_TO_PRELOAD: Final = ("raylite.actors.cluster.launch", "raylite.actors.registry.registry")
 """Modules that import all actor classes. The restarter loads them early, so that no restart waits for an import."""
 
 
@@ -35,25 +35,25 @@ def prepare_actor_process(name: str) -> None:
     machine.current_machine.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
     progress.enable_loop_stall_detection()
     restarts.restart_listeners.add(restart_history.add)
-    machine.current_machine.start_thread(_publish_head_reconnect_timeout, "raylite-announce")
+    machine.current_machine.start_thread(_try_store_gcs_reconnect_timeout, "raylite-announce")
     if name == ROUTING_ACTOR_NAME:
         actor_id = str(ray.get_runtime_context().get_actor_id())
-        machine.current_machine.start_thread(lambda: _run_restarter(actor_id), "raylite-restarter")
+        machine.current_machine.start_thread(lambda: _run_actor_restart_loop(actor_id), "raylite-restarter")
 
 
-def _publish_head_reconnect_timeout() -> None:
+def _try_store_gcs_reconnect_timeout() -> None:
     with contextlib.suppress(RayError):  # `raylite status` then assumes Ray's default
-        head_status.publish_reconnect_timeout()
+        head_status.store_gcs_reconnect_timeout()
 
 
-def _run_restarter(own_id: str) -> None:
+def _run_actor_restart_loop(own_id: str) -> None:
     try:
         with contextlib.suppress(RayError):
             if (death := ray_private.previous_actor_death_reason(own_id)) is not None:
                 _report_restart(
                     ROUTING_ACTOR_NAME, restart_cause_of_ray_death(death[0]) or RestartCause.CRASH, death[1]
                 )
-        for module in _PRELOADED_MODULES:
+        for module in _ACTOR_MODULES_TO_PRELOAD:
             importlib.import_module(module)
         Restarter(_report_restart).run()
     finally:  # no actor would be restarted any more, so have Ray restart this one

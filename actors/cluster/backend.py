@@ -26,7 +26,7 @@ class RayConnection:
         _cluster_name: The name of the connected cluster. See `nodes.cluster_name`.
         _cluster_address: The address of the cluster that was last connected.
         _owns_ray_connection: Whether raylite called `ray.init`, and must therefore call `ray.shutdown`.
-        _embedded_node_join_info: How to join the Ray node that this process started.
+        _started_ray_node_join_info: How to join the Ray node that this process started.
         _locked_data_directory: The data directory that this process has locked for an embedded node.
     """
 
@@ -36,7 +36,7 @@ class RayConnection:
     def __init__(self) -> None:
         self._cluster_name = self._cluster_address = ""
         self._owns_ray_connection = False
-        self._embedded_node_join_info: system.ClusterFile | None = None
+        self._started_ray_node_join_info: system.ClusterFile | None = None
         self._locked_data_directory: DataDirectory | None = None
 
     @property
@@ -45,9 +45,9 @@ class RayConnection:
         return nodes.cluster_name() == self._cluster_name
 
     @property
-    def has_embedded_node(self) -> bool:
+    def owns_local_ray_node(self) -> bool:
         """Whether this process has started a Ray node."""
-        return self._embedded_node_join_info is not None
+        return self._started_ray_node_join_info is not None
 
     def can_join_cluster(self, path: Path, *, use_current: bool) -> bool:
         """Return whether a Ray cluster is running for this data directory."""
@@ -82,22 +82,22 @@ class RayConnection:
         if address is not None and address != "local":
             system.connect_or_start_ray(address)
             return
-        data_format.check_stored_formats(path, cold_location.absolute_cold_storage_address(cold))
+        data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))
         if address is None:
             directory = DataDirectory(path)
             directory.lock()
             self._locked_data_directory = directory
             if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
                 recorded.check_stopped(path)
-        self._start_embedded_node()
+        self._start_local_ray_node()
 
-    def _start_embedded_node(self) -> None:
+    def _start_local_ray_node(self) -> None:
         system.connect_or_start_ray("local")
-        self._embedded_node_join_info = system.ClusterFile(
-            nodes.address(), ray_private.cluster_token(), (), python_prefix=sys.prefix
+        self._started_ray_node_join_info = system.ClusterFile(
+            nodes.address(), ray_private.cluster_auth_token(), (), python_prefix=sys.prefix
         )
 
-    def running_settings(self) -> Settings | None:
+    def settings_of_running_system(self) -> Settings | None:
         """Return the settings of the raylite system that runs in the connected Ray cluster, or None if none runs."""
         return system.running_system_settings()
 
@@ -106,7 +106,9 @@ class RayConnection:
         is_embedded = self._locked_data_directory is not None
         start = partial(
             system.start_system,
-            virtual=options.simulated_region_names if is_embedded or options.always_simulate_regions else (),
+            virtual=options.simulated_region_names
+            if is_embedded or options.simulate_regions_on_any_node
+            else (),
             regions=options.region_coordinates,
             wan=options.simulate_wan_latency,
             cold=options.cold_storage_location,
@@ -114,8 +116,8 @@ class RayConnection:
             retention_seconds=options.retention_seconds,
             overrides=options.config_overrides,
         )
-        if self._embedded_node_join_info is None:  # otherwise it was checked before the node started
-            data_format.check_stored_formats(
+        if self._started_ray_node_join_info is None:  # otherwise it was checked before the node started
+            data_format.check_stored_format_versions(
                 path, cold_location.absolute_cold_storage_address(options.cold_storage_location)
             )
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -123,8 +125,8 @@ class RayConnection:
             with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_WAIT_SECONDS):
                 return system.running_system_settings() or start(DataDirectory(path))
         settings = start(self._locked_data_directory)
-        assert self._embedded_node_join_info is not None, "the owner of a directory has started a node"
-        system.write_cluster_file(path, self._embedded_node_join_info)
+        assert self._started_ray_node_join_info is not None, "the owner of a directory has started a node"
+        system.write_cluster_file(path, self._started_ray_node_join_info)
         return settings
 
     def previous_cluster_address(self) -> str:
@@ -141,12 +143,12 @@ class RayConnection:
         Return a warning if the upload fails, and "" otherwise.
         """
         if (
-            self._embedded_node_join_info is None or not self.is_connected
+            self._started_ray_node_join_info is None or not self.is_connected
         ):  # the program may have shut Ray down itself
             return ""
         from raylite.actors.cluster import final_upload  # noqa: PLC0415 - it imports the primary's code
 
-        report = final_upload.upload_in_subprocess(self._embedded_node_join_info, closing=True)
+        report = final_upload.upload_in_subprocess(self._started_ray_node_join_info, closing=True)
         return str(report) if report.reason else ""
 
     def close(self) -> None:
@@ -154,7 +156,7 @@ class RayConnection:
         if self._owns_ray_connection:
             system.disconnect_from_ray()
             self._owns_ray_connection = False
-        node, self._embedded_node_join_info = self._embedded_node_join_info, None
+        node, self._started_ray_node_join_info = self._started_ray_node_join_info, None
         if self._locked_data_directory is not None:
             if node is not None:
                 system.remove_cluster_file(self._locked_data_directory.path, node)
@@ -163,7 +165,7 @@ class RayConnection:
 
     async def node_names(self) -> list[NodeIdentifiers]:
         """Return the id, IP address and host name of every node that Ray lists, alive or dead."""
-        return await run_head_request(drain_requests.node_names)
+        return await run_head_request(drain_requests.list_node_identifiers)
 
     async def node_regions(self) -> list[str]:
         """Return the regions of the live nodes."""

@@ -18,29 +18,29 @@ from raylite.policies.errors import NotAllowed, UnsupportedVersion
 from raylite.policies.versions import PROTOCOL, RELEASE
 
 _VERSION_FORMAT: Final = "raylite {} (protocol {})"
-VERSION: Final = _VERSION_FORMAT.format(RELEASE, PROTOCOL)
+RAYLITE_VERSION_STRING: Final = _VERSION_FORMAT.format(RELEASE, PROTOCOL)
 RELEASE_WITHOUT_VERSION_CHECK: Final = "raylite 0.1.0"
 """The version string for raylite 0.1.0, which neither announces nor checks a version."""
 
 
 def check_cluster_version(found: str) -> None:
     """Raise `UnsupportedVersion` unless the cluster runs the same version of raylite as this process."""
-    if found != VERSION:
+    if found != RAYLITE_VERSION_STRING:
         raise UnsupportedVersion(
             "the running cluster",
             found,
-            f"this process has {VERSION}",
+            f"this process has {RAYLITE_VERSION_STRING}",
             "Nothing was changed. Install the cluster's version here, or upgrade the cluster: run `raylite down`, "
             "restart Ray if you started it yourself, and run `raylite up`.",
         )
 
 
-def node_version_error(node: str, found: str) -> UnsupportedVersion:
+def node_version_mismatch_error(node: str, found: str) -> UnsupportedVersion:
     """Return the error for a Ray node on which another version of raylite is installed."""
     return UnsupportedVersion(
         f"node {node[:8]}",
         found,
-        f"this system needs {VERSION}",
+        f"this system needs {RAYLITE_VERSION_STRING}",
         "The node's data was left unchanged. Install the same version on every node, and restart Ray on this node.",
     )
 
@@ -73,7 +73,7 @@ def old_client_error() -> NotAllowed:
 
 
 @cache
-def make_protocol_checking_actor_class(service: type) -> type:
+def make_version_checking_actor_class(service: type) -> type:
     """Return an actor class that forwards a call to `service` only if it has the keyword `protocol=PROTOCOL`.
 
     A 0.1.0 client checks no version when it joins, so the actors that it calls first must refuse it.

@@ -22,12 +22,12 @@ from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.host.host import Host
 from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
+from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable, UnsupportedVersion
-from raylite.policies.hosting import HOST_NAME_PREFIX
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
 
 CLUSTER_JOIN_TIMEOUT_SECONDS: Final = 30
@@ -36,7 +36,7 @@ PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS: Final = limits.COLD_FLUSH_TIMEOUT_SECONDS + 
 
 It exceeds a primary's own upload timeout, so that the primary can report why it failed.
 """
-QUIESCE_TIMEOUT_SECONDS: Final = limits.RESTART_AFTER_QUIESCE_SECONDS / 2
+PRIMARY_QUIESCE_TIMEOUT_SECONDS: Final = limits.RESTART_AFTER_QUIESCE_SECONDS / 2
 """The timeout for quiescing the primaries and uploading the writes that arrived during the first round.
 
 It is short, because a quiesced primary resumes unless it is stopped soon.
@@ -44,12 +44,12 @@ It is short, because a quiesced primary resumes unless it is stopped soon.
 UPLOAD_SUBPROCESS_TIMEOUT_SECONDS: Final = (
     CLUSTER_JOIN_TIMEOUT_SECONDS
     + PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS
-    + QUIESCE_TIMEOUT_SECONDS
+    + PRIMARY_QUIESCE_TIMEOUT_SECONDS
     + limits.ACTOR_CALL_TIMEOUT_SECONDS
 )
-_MAX_LISTED_FAILURES: Final = 5
+_MAX_FAILURES_IN_REPORT: Final = 5
 
-PrimaryOperation = Callable[[Primary, str, str], Awaitable[None]]
+PrimaryUploadStep = Callable[[Primary, str, str], Awaitable[None]]
 """An async operation on one primary. It gets a proxy for the primary, its actor name and its database's id."""
 
 
@@ -143,7 +143,10 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadRe
         return UploadReport(UploadOutcome.SYSTEM_NOT_RUNNING)
     if not plan.settings.cold:
         return UploadReport(UploadOutcome.COLD_STORAGE_OFF)
-    primaries, hosts = ray_actors.list_actor_names("primary:"), ray_actors.list_actor_names(HOST_NAME_PREFIX)
+    primaries, hosts = (
+        ray_actors.list_actor_names("primary:"),
+        ray_actors.list_actor_names(HOST_ACTOR_NAME_PREFIX),
+    )
     signal.alarm(0)
     return asyncio.run(
         upload_awake_databases(ray_calls.call, plan.record.registry_id, primaries, hosts, closing=closing)
@@ -151,7 +154,12 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadRe
 
 
 async def upload_awake_databases(
-    call: ActorCall, registry_id: str, primaries: Sequence[str], hosts: Sequence[str] = (), *, closing: bool
+    call: ActorMethodCaller,
+    registry_id: str,
+    primaries: Sequence[str],
+    hosts: Sequence[str] = (),
+    *,
+    closing: bool,
 ) -> UploadReport:
     """Upload the writes of the catalogue and of all awake (not hibernating) databases to cold storage.
 
@@ -190,16 +198,16 @@ async def upload_awake_databases(
         task.cancel()
     await asyncio.gather(*early, return_exceptions=True)
     if closing and not failures:
-        failures = await _run_on_every_primary(call, registry_id, close, QUIESCE_TIMEOUT_SECONDS)
+        failures = await _run_on_every_primary(call, registry_id, close, PRIMARY_QUIESCE_TIMEOUT_SECONDS)
     if not failures:
         return UploadReport(UploadOutcome.COMPLETE)
-    named = [f"{actor} ({reason})" for actor, reason in sorted(failures.items())[:_MAX_LISTED_FAILURES]]
+    named = [f"{actor} ({reason})" for actor, reason in sorted(failures.items())[:_MAX_FAILURES_IN_REPORT]]
     more = f" and {len(failures) - len(named)} more" if len(failures) > len(named) else ""
     return UploadReport(UploadOutcome.FAILED, f"the upload failed for {', '.join(named)}{more}")
 
 
 async def _run_on_every_primary(
-    call: ActorCall, registry_id: str, step: PrimaryOperation, seconds: float
+    call: ActorMethodCaller, registry_id: str, step: PrimaryUploadStep, seconds: float
 ) -> dict[str, str]:
     """Run `step` for each awake database, then for the catalogue. Return the reasons for failures, by actor.
 

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 import ray as _ray
 from ray.exceptions import RayError
 
-from raylite.actors.platform.executor import to_daemon_thread
+from raylite.actors.platform.executor import run_in_daemon_thread
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.system import RAY_NAMESPACE
@@ -53,7 +53,7 @@ class HeadNodeMonitor:
         return self.unresponsive_seconds >= limits.RAY_HEAD_SLOW_THRESHOLD_SECONDS
 
     @contextlib.contextmanager
-    def monitor_request(self) -> Generator[None]:
+    def probe_if_request_is_slow(self) -> Generator[None]:
         """Time the request to Ray's head node inside the `with` block, and probe the head if the request is slow.
 
         Raise `Unreachable` at once if the head is known to be down.
@@ -106,9 +106,9 @@ async def run_head_request(work: Callable[..., ResultT], *arguments: object) -> 
     Raise `Unreachable` if the head does not respond.
     """
     try:
-        with head_monitor.monitor_request():
+        with head_monitor.probe_if_request_is_slow():
             async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS):
-                return await to_daemon_thread(partial(work, *arguments))
+                return await run_in_daemon_thread(partial(work, *arguments))
     except TimeoutError as error:
         raise Unreachable("Ray", "a request to the cluster timed out", _HEAD_DOWN_ADVICE) from error
     except (RayError, RuntimeError) as error:

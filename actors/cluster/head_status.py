@@ -13,16 +13,18 @@ from raylite.policies.head import (
     head_status,
 )
 
-_RECONNECT_TIMEOUT_KEY_PREFIX: Final = b"reconnect-seconds:"
+_RECONNECT_TIMEOUT_GCS_KEY_PREFIX: Final = b"reconnect-seconds:"
 
 
-def publish_reconnect_timeout() -> None:
+def store_gcs_reconnect_timeout() -> None:
     """Store in the GCS how long this process would wait for a lost head node, under the id of its node.
 
     The timeout can come from an environment variable, and Ray does not publish a node's environment.
     """
     seconds = gcs_reconnect_timeout_seconds(os.environ, ray_private.system_config())
-    ray_private.kv_put(_RECONNECT_TIMEOUT_KEY_PREFIX + nodes.own_node_id().encode(), str(seconds).encode())
+    ray_private.kv_put(
+        _RECONNECT_TIMEOUT_GCS_KEY_PREFIX + nodes.own_node_id().encode(), str(seconds).encode()
+    )
 
 
 def read_head_status() -> HeadStatus:
@@ -34,7 +36,8 @@ def read_head_status() -> HeadStatus:
     heads = {node.id for node in nodes.live_nodes() if node.head}
     worker_seconds = [
         int(
-            ray_private.kv_get(_RECONNECT_TIMEOUT_KEY_PREFIX + node.encode()) or DEFAULT_GCS_RECONNECT_SECONDS
+            ray_private.kv_get(_RECONNECT_TIMEOUT_GCS_KEY_PREFIX + node.encode())
+            or DEFAULT_GCS_RECONNECT_SECONDS
         )
         for node in actors.keys() - heads
     ]

@@ -25,14 +25,14 @@ from raylite.policies.system import Node
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_RUNTIME_ENV_KEY: Final = b"runtime-env"
+_RUNTIME_ENV_GCS_KEY: Final = b"runtime-env"
 _EMPTY_PACKAGE_URI: Final = "gcs://_ray_pkg_raylite_empty.zip"
-_EMPTY_PACKAGE_BY_ENV_FIELD: Final[Mapping[str, object]] = {
+_RUNTIME_ENV_WITH_EMPTY_PACKAGES: Final[Mapping[str, object]] = {
     "working_dir": _EMPTY_PACKAGE_URI,
     "py_modules": [_EMPTY_PACKAGE_URI],
 }
 _ENV_FIELDS_NOT_NEEDING_JOB_FILES: Final = frozenset(
-    (*_EMPTY_PACKAGE_BY_ENV_FIELD, "env_vars", "excludes", "config", "pip", "uv", "conda")
+    (*_RUNTIME_ENV_WITH_EMPTY_PACKAGES, "env_vars", "excludes", "config", "pip", "uv", "conda")
 )
 """The `runtime_env` fields that work without the Ray job's uploaded files.
 
@@ -41,17 +41,17 @@ listed.
 """
 _WORKING_DIR_ENV_VAR: Final = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
 _ENV_FIELDS_NOT_AFFECTING_ACTORS: Final = ("excludes", "config")
-_JOB_FILE_FOLDER_NAMES: Final = ("working_dir_files", "py_modules_files")
+_RAY_PACKAGE_FOLDER_NAMES: Final = ("working_dir_files", "py_modules_files")
 """The folders into which Ray unpacks a job's files."""
 
 
-def choose_runtime_env() -> None:
+def choose_and_store_runtime_env() -> None:
     """Derive the `runtime_env` of all raylite actors from that of the current job, and store it in the GCS.
 
     Warn about the fields that the actors inherit from the job. Blocks.
     """
-    chosen = runtime_env_for_system(_current_runtime_env(), _needs_job_files)
-    ray_private.kv_put(_RUNTIME_ENV_KEY, json.dumps(chosen).encode())
+    chosen = runtime_env_for_raylite_actors(_current_runtime_env(), _workers_need_job_files)
+    ray_private.kv_put(_RUNTIME_ENV_GCS_KEY, json.dumps(chosen).encode())
     if kept := describe_inherited_env_fields(chosen):
         warnings.warn(
             f"raylite's actors keep this job's runtime_env after the job ends: {', '.join(kept)}. "
@@ -63,21 +63,21 @@ def choose_runtime_env() -> None:
 
 def runtime_env_actor_options() -> dict[str, Any]:
     """Return Ray actor options that select raylite's stored `runtime_env` instead of this process's. Blocks."""
-    stored = ray_private.kv_get(_RUNTIME_ENV_KEY)
+    stored = ray_private.kv_get(_RUNTIME_ENV_GCS_KEY)
     changed = runtime_env_overrides(json.loads(stored), _current_runtime_env()) if stored else {}
-    if any(changed.get(field) == empty for field, empty in _EMPTY_PACKAGE_BY_ENV_FIELD.items()):
+    if any(changed.get(field) == empty for field, empty in _RUNTIME_ENV_WITH_EMPTY_PACKAGES.items()):
         ray_private.put_runtime_env_package(
-            _EMPTY_PACKAGE_URI, _build_placeholder_zip()
+            _EMPTY_PACKAGE_URI, _build_empty_package_zip()
         )  # Ray deletes a package that no actor uses
     return {"runtime_env": changed} if changed else {}
 
 
-def runtime_env_for_system(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:
+def runtime_env_for_raylite_actors(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:
     """Return the `runtime_env` for raylite's actors: the Ray job's `runtime_env` without its uploaded files.
 
     The files are kept if raylite itself, or another field of the `runtime_env`, may need them.
     """
-    others = {field: value for field, value in job.items() if field not in _EMPTY_PACKAGE_BY_ENV_FIELD}
+    others = {field: value for field, value in job.items() if field not in _RUNTIME_ENV_WITH_EMPTY_PACKAGES}
     is_independent = all(
         field in _ENV_FIELDS_NOT_NEEDING_JOB_FILES or field.startswith("_ray_") for field in others
     )
@@ -92,9 +92,9 @@ def runtime_env_overrides(system: Mapping[str, Any], own: Mapping[str, Any]) -> 
     `system` is the `runtime_env` that the actor should have. `own` is the `runtime_env` of the creating process, which
     the actor would otherwise inherit.
     """
-    wanted = {field: empty for field, empty in _EMPTY_PACKAGE_BY_ENV_FIELD.items() if field in own} | dict(
-        system
-    )
+    wanted = {
+        field: empty for field, empty in _RUNTIME_ENV_WITH_EMPTY_PACKAGES.items() if field in own
+    } | dict(system)
     return {field: value for field, value in wanted.items() if own.get(field) != value}
 
 
@@ -115,17 +115,19 @@ def _current_runtime_env() -> dict[str, Any]:
     return current
 
 
-def _needs_job_files() -> bool:
+def _workers_need_job_files() -> bool:
     """Return whether raylite needs the Ray job's `working_dir` or `py_modules`.
 
     The check runs in a worker, because a driver has other import paths.
     """
     variables = tuple(_current_runtime_env().get("env_vars", {}).values())
-    found = nodes.run_on_nodes([Node(nodes.own_node_id(), "")], partial(_uses_job_files, variables), {})
+    found = nodes.run_on_nodes(
+        [Node(nodes.own_node_id(), "")], partial(_this_process_uses_job_files, variables), {}
+    )
     return next(iter(found.values()), True)
 
 
-def _uses_job_files(variables: tuple[str, ...]) -> bool:
+def _this_process_uses_job_files(variables: tuple[str, ...]) -> bool:
     """Return whether this process depends on the Ray job's uploaded files.
 
     It does if they contain raylite, one of its dependencies, or a file that an environment variable names.
@@ -142,11 +144,11 @@ def _uses_job_files(variables: tuple[str, ...]) -> bool:
     return any(
         os.path.exists(path) and folder in path.split(os.sep)
         for path in paths
-        for folder in _JOB_FILE_FOLDER_NAMES
+        for folder in _RAY_PACKAGE_FOLDER_NAMES
     )
 
 
-def _build_placeholder_zip() -> bytes:
+def _build_empty_package_zip() -> bytes:
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         archive.writestr("README", "raylite's actors use this package instead of a job's files.\n")

@@ -18,17 +18,17 @@ from raylite.actors.cluster.actor_environment import RayActorEnvironment
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import (
     find_actor_handle,
-    forwarding_actor_class,
     kill_actor_by_name,
     list_actor_names,
-    list_running_or_restarting,
+    make_actor_wrapper_class,
     options_pinned_to_node,
+    running_or_restarting_actor_names,
 )
 from raylite.actors.cluster.scheduling import actor_placement_options
 from raylite.actors.cluster.survey import scan_disks_and_start_followers
 from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.actors.ports.rpc import (
-    ActorCall,
+    ActorMethodCaller,
     is_actor_not_running_error,
     make_actor_proxy,
     route_calls_through_host,
@@ -37,8 +37,8 @@ from raylite.actors.startup.configs import follower_directory, registry_config, 
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_NAME_PREFIX
-from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.policies.quorum import Members
 from raylite.policies.system import (
     REGISTRY_ACTOR_NAME,
@@ -58,7 +58,7 @@ ActorT = TypeVar("ActorT")
 class RayCluster:
     """Starts, stops and locates actors on Ray. Implements `Cluster`, which documents the methods."""
 
-    def __init__(self, settings: Settings, call_process: ActorCall) -> None:
+    def __init__(self, settings: Settings, call_process: ActorMethodCaller) -> None:
         self._settings, self._call_actor = settings, call_process
 
     def actor_proxy(
@@ -110,7 +110,7 @@ class RayCluster:
     async def _start_actor(
         self, service: type, name: str, options: dict[str, Any], *arguments: object
     ) -> None:
-        actor = ray_actors.NamedActorSpec(forwarding_actor_class(service), name, options)
+        actor = ray_actors.NamedActorSpec(make_actor_wrapper_class(service), name, options)
         await run_head_request(
             actor.get_or_start, *arguments, self._settings, RayActorEnvironment(self._call_actor)
         )
@@ -128,12 +128,14 @@ class RayCluster:
 
     async def host_names(self) -> Sequence[str]:
         """Return the names of the host actors that are running or awaiting a restart."""
-        return await run_head_request(list_running_or_restarting, HOST_NAME_PREFIX)
+        return await run_head_request(running_or_restarting_actor_names, HOST_ACTOR_NAME_PREFIX)
 
     async def dedicated_actor_names(self) -> Sequence[str]:
         """Return the names of the primaries and replicas with their own Ray actor, running or awaiting a restart."""
         kinds = "primary:", "replica:"
-        return [name for kind in kinds for name in await run_head_request(list_running_or_restarting, kind)]
+        return [
+            name for kind in kinds for name in await run_head_request(running_or_restarting_actor_names, kind)
+        ]
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
         """Return the named actor's node and process state. A dead actor that awaits a restart counts as starting."""
@@ -178,7 +180,7 @@ class RayCluster:
         sites: Sequence[FollowerLocation],
         *,
         spare: bool,
-        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+        scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
         """Scan the nodes' disks with Ray tasks, and start the followers that are needed."""
         start = partial(start_follower, settings=self._settings, call_process=self._call_actor)
@@ -197,7 +199,7 @@ class RayCluster:
         """Map the id of each draining node to True if Ray is draining it, or to False if only raylite is."""
         return await run_head_request(drain_requests.list_draining_nodes)
 
-    async def request_drain(self, node: str, is_requested: bool) -> None:
+    async def set_node_drain_requested(self, node: str, is_requested: bool) -> None:
         """Record or withdraw, in the GCS, a request to drain a node."""
         await run_head_request(drain_requests.set_drain_requested, node, is_requested)
 
@@ -247,12 +249,12 @@ class RayRoutingEnvironment(RayActorEnvironment):
         return await run_head_request(nodes.load_routing_policy)
 
 
-def start_follower(site: FollowerLocation, settings: Settings, call_process: ActorCall) -> Any:
+def start_follower(site: FollowerLocation, settings: Settings, call_process: ActorMethodCaller) -> Any:
     """Return a follower's actor handle. If the follower is not running, start it on the node of `site`. Blocks."""
     from raylite.actors.follower.follower import Follower
 
     actor = ray_actors.NamedActorSpec(
-        forwarding_actor_class(Follower), site.follower, options_pinned_to_node(site.node)
+        make_actor_wrapper_class(Follower), site.follower, options_pinned_to_node(site.node)
     )
     directory = follower_directory(site.follower)
     return actor.get_or_start(
@@ -260,7 +262,7 @@ def start_follower(site: FollowerLocation, settings: Settings, call_process: Act
     )
 
 
-def start_registry(plan: RegistryStartArguments, call_process: ActorCall, avoid: str = "") -> Any:
+def start_registry(plan: RegistryStartArguments, call_process: ActorMethodCaller, avoid: str = "") -> Any:
     """Return the registry's actor handle. Start the registry if it is not running. Blocks.
 
     A new registry runs on the node `avoid` only if there is no other node.
@@ -270,13 +272,13 @@ def start_registry(plan: RegistryStartArguments, call_process: ActorCall, avoid:
     config = registry_config(plan.record.registry_id, plan.members, plan.sites[0].region)
     environment, cluster = RayActorEnvironment(call_process), RayCluster(plan.settings, call_process)
     arguments = config, plan.settings, environment, cluster, plan.sites, plan.record.rebuilt
-    return _start_protocol_checking_actor(
+    return _start_version_checking_actor(
         Registry, REGISTRY_ACTOR_NAME, actor_placement_options(avoid=avoid), *arguments
     )
 
 
 def start_routing_actor(
-    call_process: ActorCall, avoid: str = "", sites: Sequence[FollowerLocation] = ()
+    call_process: ActorMethodCaller, avoid: str = "", sites: Sequence[FollowerLocation] = ()
 ) -> Any:
     """Return the routing actor's handle. Start the actor if it is not running. Blocks.
 
@@ -286,16 +288,14 @@ def start_routing_actor(
     from raylite.actors.routing.routing import Routing
 
     options = actor_placement_options(avoid=avoid, sites=sites)
-    return _start_protocol_checking_actor(
+    return _start_version_checking_actor(
         Routing, ROUTING_ACTOR_NAME, options, RayRoutingEnvironment(call_process)
     )
 
 
-def _start_protocol_checking_actor(
+def _start_version_checking_actor(
     service: type, name: str, options: dict[str, Any], *arguments: object
 ) -> Any:
     """Start an actor that refuses calls without the keyword `protocol=PROTOCOL`."""
-    actor = ray_actors.NamedActorSpec(
-        compatibility.make_protocol_checking_actor_class(service), name, options
-    )
+    actor = ray_actors.NamedActorSpec(compatibility.make_version_checking_actor_class(service), name, options)
     return actor.get_or_start(service, compatibility.old_client_error, *arguments)

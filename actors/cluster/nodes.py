@@ -31,8 +31,8 @@ from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVers
 from raylite.policies.placement.node_report import NodeReport, describe_nodes
 from raylite.policies.quorum import Members
 from raylite.policies.system import (
-    NO_REGION,
     RAY_NAMESPACE,
+    REGION_OF_UNLABELLED_NODES,
     STORAGE_NODE_LABEL,
     FollowerLocation,
     Node,
@@ -57,9 +57,9 @@ It is built at import, because msgspec can crash if two threads first decode a t
 _registry_start_args_lock = threading.Lock()
 """Serializes updates of the registry's start arguments in the GCS, so that its threads lose no update."""
 _REGISTRY_START_ARGS_GCS_KEY = b"registry-plan"
-_ROUTING_POLICY_KEY = b"routing-policy"
-_RAYLITE_VERSION_KEY = b"version"
-_INCOMPATIBLE_NODE_KEY_PREFIX = b"incompatible-node:"
+_ROUTING_POLICY_GCS_KEY = b"routing-policy"
+_RAYLITE_VERSION_GCS_KEY = b"version"
+_VERSION_MISMATCH_GCS_KEY_PREFIX = b"incompatible-node:"
 
 ResultT = TypeVar("ResultT")
 
@@ -77,7 +77,7 @@ def live_nodes() -> list[Node]:
 @lru_cache(maxsize=1)
 def _autoscaled_nodes(workers: frozenset[str]) -> frozenset[str]:
     """Return the worker nodes that Ray's autoscaler or KubeRay started. Such nodes have a node type."""
-    types = ray_private.node_types() if workers else {}
+    types = ray_private.autoscaler_node_types() if workers else {}
     return frozenset(node for node in workers if types.get(node))
 
 
@@ -93,7 +93,7 @@ def node_from_ray_record(
     node, storage = record["NodeID"], labels.get(STORAGE_NODE_LABEL)
     return Node(
         node,
-        labels.get(REGION_LABEL) or NO_REGION,
+        labels.get(REGION_LABEL) or REGION_OF_UNLABELLED_NODES,
         labels.get(ZONE_LABEL, ""),
         address=record.get("NodeManagerAddress", ""),
         storage_label=None if storage is None else storage.lower() == "true",
@@ -141,17 +141,19 @@ def store_system_metadata(
     The reasons for failures are added to `failed`, by node id.
     """
     return len(
-        run_on_nodes(nodes, partial(_store_local_metadata, data_dir, record, members, next_follower), failed)
+        run_on_nodes(
+            nodes, partial(_store_system_metadata_locally, data_dir, record, members, next_follower), failed
+        )
     )
 
 
-def store_metadata_through_followers(
+def store_system_metadata_via_followers(
     followers: Sequence[Any], data_dir: str, record: SystemRecord, members: Members | None, next_follower: int
 ) -> None:
     """Store the system's metadata through follower actors, as Ray runs no task on a draining node. Ignore failures."""
 
     def store(_follower: object) -> bool:
-        return _store_local_metadata(data_dir, record, members, next_follower)
+        return _store_system_metadata_locally(data_dir, record, members, next_follower)
 
     if calls := [follower.__ray_call__.remote(store) for follower in followers]:
         for call in ray.wait(calls, num_returns=len(calls), timeout=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)[0]:
@@ -159,12 +161,12 @@ def store_metadata_through_followers(
                 ray.get(call)
 
 
-def move_system_files_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
+def move_raylite_data_to_subfolder(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
     """Move a raylite system's files into a new subdirectory of the data directory, on each of these nodes.
 
     Raise `Unreachable` if a node does not respond in time.
     """
-    done = run_on_nodes(nodes, partial(_move_local_system_files_aside, data_dir, system_id))
+    done = run_on_nodes(nodes, partial(_move_local_data_to_subfolder, data_dir, system_id))
     if len(done) < len(nodes):
         raise Unreachable(
             "the Ray cluster",
@@ -174,8 +176,8 @@ def move_system_files_aside(nodes: Sequence[Node], data_dir: str, system_id: str
         )
 
 
-def _move_local_system_files_aside(data_dir: str, system_id: str) -> bool:
-    DataDirectory(node_data_directory(data_dir)).move_system_files_to_subfolder(system_id)
+def _move_local_data_to_subfolder(data_dir: str, system_id: str) -> bool:
+    DataDirectory(node_data_directory(data_dir)).move_discarded_system_files_aside(system_id)
     return True
 
 
@@ -187,10 +189,12 @@ def _holding(data_dir: str) -> DirectoryContents:
     return DataDirectory(node_data_directory(data_dir)).read_contents()
 
 
-def _store_local_metadata(
+def _store_system_metadata_locally(
     data_dir: str, record: SystemRecord, members: Members | None, next_follower: int
 ) -> bool:
-    DataDirectory(node_data_directory(data_dir)).store_metadata(record, members, next_follower)
+    DataDirectory(node_data_directory(data_dir)).store_system_identity_and_followers(
+        record, members, next_follower
+    )
     return True
 
 
@@ -212,7 +216,7 @@ def run_on_nodes(
     task = _make_remote_task(compatibility.make_version_checked_task())
     calls = {
         task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)).remote(
-            compatibility.VERSION, cloudpickle.dumps(work)
+            compatibility.RAYLITE_VERSION_STRING, cloudpickle.dumps(work)
         ): node
         for node in nodes
     }
@@ -268,7 +272,7 @@ def _make_remote_task(function: Callable[..., object], **options: Any) -> Any:
     Ray never deletes a definition, so repeated calls would otherwise fill the GCS.
     """
     made = ray.remote(num_cpus=0, max_retries=0, **options)(function)
-    ray_private.deduplicate_task_definition(made)
+    ray_private.export_remote_function_only_once(made)
     return made
 
 
@@ -327,7 +331,7 @@ def cluster_lock(name: str, seconds: float) -> Generator[None]:
 
 def store_registry_start_args(plan: RegistryStartArguments) -> None:
     """Store the registry actor's start arguments in the GCS, so that any process can start the registry."""
-    ray_private.kv_put(_RAYLITE_VERSION_KEY, compatibility.VERSION.encode())
+    ray_private.kv_put(_RAYLITE_VERSION_GCS_KEY, compatibility.RAYLITE_VERSION_STRING.encode())
     ray_private.kv_put(_REGISTRY_START_ARGS_GCS_KEY, msgspec.msgpack.encode(plan))
 
 
@@ -359,7 +363,7 @@ def load_registry_start_args() -> RegistryStartArguments | None:
     found = ray_private.kv_get(_REGISTRY_START_ARGS_GCS_KEY)
     if not found:
         return None
-    version = ray_private.kv_get(_RAYLITE_VERSION_KEY)
+    version = ray_private.kv_get(_RAYLITE_VERSION_GCS_KEY)
     compatibility.check_cluster_version(
         version.decode() if version else compatibility.RELEASE_WITHOUT_VERSION_CHECK
     )
@@ -368,8 +372,8 @@ def load_registry_start_args() -> RegistryStartArguments | None:
 
 def version_mismatched_nodes() -> list[str]:
     """Return the ids of the nodes that had another version of raylite when they were last asked."""
-    keys = ray_private.kv_keys(_INCOMPATIBLE_NODE_KEY_PREFIX)
-    return sorted(key.removeprefix(_INCOMPATIBLE_NODE_KEY_PREFIX).decode() for key in keys)
+    keys = ray_private.kv_keys(_VERSION_MISMATCH_GCS_KEY_PREFIX)
+    return sorted(key.removeprefix(_VERSION_MISMATCH_GCS_KEY_PREFIX).decode() for key in keys)
 
 
 def _check_node_version(node: str, version: str) -> None:
@@ -377,21 +381,21 @@ def _check_node_version(node: str, version: str) -> None:
 
     A mismatch is recorded in the GCS, and a match removes that record.
     """
-    key = _INCOMPATIBLE_NODE_KEY_PREFIX + node.encode()
-    if version != compatibility.VERSION:
+    key = _VERSION_MISMATCH_GCS_KEY_PREFIX + node.encode()
+    if version != compatibility.RAYLITE_VERSION_STRING:
         ray_private.kv_put(key, version.encode())
-        raise compatibility.node_version_error(node, version)
+        raise compatibility.node_version_mismatch_error(node, version)
     ray_private.kv_delete(key)
 
 
 def store_routing_policy(policy: bytes) -> None:
     """Store a pickled routing policy in the GCS, for as long as the cluster lives."""
-    ray_private.kv_put(_ROUTING_POLICY_KEY, policy)
+    ray_private.kv_put(_ROUTING_POLICY_GCS_KEY, policy)
 
 
 def load_routing_policy() -> bytes:
     """Return the pickled routing policy from the GCS, or b"" if none is stored."""
-    found = ray_private.kv_get(_ROUTING_POLICY_KEY)
+    found = ray_private.kv_get(_ROUTING_POLICY_GCS_KEY)
     return found or b""
 
 
@@ -477,7 +481,7 @@ def address() -> str:
     """Return the address at which other processes can join this process's cluster, or "" if it is not connected."""
     if not is_connected():  # asked for its context, Ray would start a cluster by itself
         return ""
-    return ray_node.with_loopback_alias(str(ray.get_runtime_context().gcs_address))
+    return ray_node.zero_pad_loopback_ip(str(ray.get_runtime_context().gcs_address))
 
 
 def own_region_label() -> str:

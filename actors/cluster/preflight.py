@@ -11,7 +11,7 @@ import ray as _ray
 
 from raylite.actors.cluster import nodes
 from raylite.actors.startup.machine_check import (
-    check_local_machine,
+    check_local_ports_and_disk,
     inspect_ports_and_file_system,
     warn_of_network_disk,
 )
@@ -23,7 +23,7 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 def check_node_ports_and_disks(storage: Sequence[Node], settings: Settings) -> None:
     """Warn of data directories on network file systems. Raise `Unreachable` if a node lacks free ports."""
     if settings.virtual:  # every actor runs on this node
-        check_local_machine(settings, ray.util.get_node_ip_address())
+        check_local_ports_and_disk(settings, ray.util.get_node_ip_address())
         return
     affected: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for node, (directory, kind) in sorted(

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from raylite.actors.host.uploads import MAX_CONCURRENT_FLUSHES
+from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
 from raylite.actors.ports.rpc import (
-    ActorCall,
+    ActorMethodCaller,
     is_actor_not_running_error,
     make_actor_proxy,
     route_calls_through_host,
@@ -22,7 +22,7 @@ from raylite.policies.system import primary_name
 
 
 async def for_each_primary(
-    call: ActorCall,
+    call: ActorMethodCaller,
     entries: Iterable[DatabaseEntry],
     step: Callable[[Primary, DatabaseEntry], Awaitable[None]],
     seconds: float,
@@ -39,18 +39,18 @@ async def for_each_primary(
 
     async def work(queue: Iterator[DatabaseEntry]) -> None:
         for entry in queue:
-            located = partial(_call_via_last_known_host, call, entry.route.primary.host)
+            located = partial(_call_via_last_known_host_actor, call, entry.route.primary.host)
             await step(make_actor_proxy(Primary, located, primary_name(entry.name), seconds), entry)
 
     workers: list[Awaitable[None]] = []
     for group in by_process.values():
         queue = iter(group)
-        workers += [work(queue) for _ in range(min(len(group), MAX_CONCURRENT_FLUSHES))]
+        workers += [work(queue) for _ in range(min(len(group), MAX_CONCURRENT_PRIMARY_UPLOADS))]
     await asyncio.gather(*workers)
 
 
-async def _call_via_last_known_host(
-    call: ActorCall,
+async def _call_via_last_known_host_actor(
+    call: ActorMethodCaller,
     host: str,
     actor: str,
     method: str,

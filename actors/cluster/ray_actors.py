@@ -20,8 +20,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raylite.actors.cluster import actor_process, handle_cache, restarter
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.restarter import ActorStartRecipe
-from raylite.actors.ports.rpc import NOT_RUNNING_REASON, describe_actor
-from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
+from raylite.actors.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
+from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, Unreachable
 from raylite.policies.limits import SPARE_WORKER_REQUEST_INTERVAL_SECONDS
@@ -46,7 +46,7 @@ def list_actor_names(prefix: str) -> list[str]:
     return sorted(name for name in names if name.startswith(prefix))
 
 
-def list_running_or_restarting(prefix: str) -> list[str]:
+def running_or_restarting_actor_names(prefix: str) -> list[str]:
     """Return the names, starting with `prefix`, of the actors that are running or awaiting a restart.
 
     Use this function, rather than `list_actor_names`, to find the actors to stop.
@@ -90,7 +90,7 @@ def gather_successful_call_results(calls: Sequence[Any]) -> list[Any]:
     return found
 
 
-async def send_request(actor: str, payload: Payload, seconds: float) -> Payload | None:
+async def send_request(actor: str, payload: WireMessage, seconds: float) -> WireMessage | None:
     """Send a request to the named actor as a Ray call. Return its reply, or None if the reply is empty.
 
     Raises:
@@ -103,18 +103,18 @@ async def send_request(actor: str, payload: Payload, seconds: float) -> Payload 
                 handle = await run_head_request(find_actor_handle, actor)
         except TimeoutError as error:
             reason = f"Ray did not find the actor within {seconds:.1f} s"
-            raise Unreachable(describe_actor(actor), reason) from error
+            raise Unreachable(actor_display_name(actor), reason) from error
         if handle is None:
-            raise Unreachable(describe_actor(actor), NOT_RUNNING_REASON)
+            raise Unreachable(actor_display_name(actor), ACTOR_NOT_RUNNING_REASON)
         handle_cache.cache.put(actor, handle)
     try:
         async with asyncio.timeout(seconds):
-            answer: bytes = await handle.ask.remote(encode_payload(payload))
+            answer: bytes = await handle.ask.remote(encode_wire_message(payload))
     except TimeoutError as error:
         raise NoReply(actor, f"no response within {seconds:.1f} s") from error
     except RayError as error:
         raise NoReply(actor, f"the call to the actor failed in Ray ({type(error).__name__})") from error
-    return decode_payload(answer) if answer else None
+    return decode_wire_message(answer) if answer else None
 
 
 def to_raylite_error(error: RayError, actor: str) -> Error:
@@ -122,7 +122,7 @@ def to_raylite_error(error: RayError, actor: str) -> Error:
     cause = getattr(error, "cause", None)
     if isinstance(cause, Error):
         return cause
-    return Unreachable(describe_actor(actor), f"the call failed: {str(error).splitlines()[-1]}")
+    return Unreachable(actor_display_name(actor), f"the call failed: {str(error).splitlines()[-1]}")
 
 
 _gauges: dict[str, Any] = {}
@@ -135,7 +135,7 @@ def set_gauge(name: str, value: float, tags: dict[str, str]) -> None:
     _gauges[name].set(value, tags)
 
 
-_ACTOR_OPTIONS: dict[str, Any] = {
+_DEFAULT_ACTOR_OPTIONS: dict[str, Any] = {
     "namespace": RAY_NAMESPACE,
     "lifetime": "detached",
     "max_restarts": 0,  # see `restarter`
@@ -162,7 +162,7 @@ class NamedActorSpec(NamedTuple):
     def get_or_start(self, *arguments: object) -> Any:
         """Return the handle of the actor with this name, and start that actor first if it does not exist. Blocks."""
         while (handle := find_actor_handle(self.name)) is None:
-            options = {**_ACTOR_OPTIONS, **self.options, "name": self.name}
+            options = {**_DEFAULT_ACTOR_OPTIONS, **self.options, "name": self.name}
             recipe = ActorStartRecipe(
                 _subclass_with_process_setup(self.actor_class),
                 options,
@@ -196,7 +196,7 @@ def _subclass_with_process_setup(kind: type) -> type:
 
 
 @cache
-def forwarding_actor_class(service: type) -> type:
+def make_actor_wrapper_class(service: type) -> type:
     """Return a thin Ray actor class that creates a `service` object and forwards its public coroutine methods.
 
     Ray adds tracing overhead to every method of an actor's class. The wrapper avoids that overhead for the methods that
@@ -226,13 +226,13 @@ def options_pinned_to_node(node: str) -> dict[str, Any]:
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=False)}
 
 
-_MAX_SPARE_WORKER_ATTEMPTS = 2
+_MAX_WORKER_PRESTART_ATTEMPTS = 2
 """The maximum number of dummy tasks that are run to make Ray start an idle worker process."""
-_SPARE_WORKER_MAX_LOAD_PER_CPU = 3
+_MAX_LOAD_PER_CPU_TO_PRESTART_WORKER = 3
 """The load average per CPU above which no spare Ray worker is started, as that would delay starting actors."""
 
 
-async def ensure_spare_worker(marker: Path, run_task: Callable[[], Awaitable[bool]]) -> None:
+async def prestart_idle_ray_worker(marker: Path, run_task: Callable[[], Awaitable[bool]]) -> None:
     """Have Ray start a spare worker process on this node, unless another actor does so at the same time. Never raises.
 
     Ray needs longer to start a process than raylite needs for a failover. When Ray starts a worker for a task, it
@@ -243,7 +243,7 @@ async def ensure_spare_worker(marker: Path, run_task: Callable[[], Awaitable[boo
         marker: A file that each actor of the node touches when it asks for a spare process.
         run_task: Runs a task on this node in a worker that then exits, and returns whether Ray started that worker.
     """
-    if os.getloadavg()[0] > _SPARE_WORKER_MAX_LOAD_PER_CPU * (os.cpu_count() or 1):
+    if os.getloadavg()[0] > _MAX_LOAD_PER_CPU_TO_PRESTART_WORKER * (os.cpu_count() or 1):
         return
     now = time.time()
     touched = _file_mtime_seconds(marker)
@@ -252,7 +252,7 @@ async def ensure_spare_worker(marker: Path, run_task: Callable[[], Awaitable[boo
         return
     try:
         _touch(marker)
-        for _ in range(_MAX_SPARE_WORKER_ATTEMPTS):
+        for _ in range(_MAX_WORKER_PRESTART_ATTEMPTS):
             if await run_task():  # otherwise the previous spare process ran the task
                 return
     except (Error, OSError):

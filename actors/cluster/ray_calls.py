@@ -15,10 +15,10 @@ from raylite.actors.cluster.actor_environment import make_ray_peer_client
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import to_raylite_error
 from raylite.actors.core import messages as m
-from raylite.actors.platform.executor import DaemonExecutor, to_daemon_thread
-from raylite.actors.ports.rpc import NOT_RUNNING_REASON, describe_actor
+from raylite.actors.platform.executor import DaemonExecutor, run_in_daemon_thread
+from raylite.actors.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
 from raylite.actors.registry.supervision import restarts
-from raylite.actors.stream.codec import decode_payload, encode_payload
+from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member
@@ -44,7 +44,7 @@ async def call_process(
     try:
         async with asyncio.timeout(seconds):
             if (handle := handle_cache.cache.get(actor)) is None:
-                with head.head_monitor.monitor_request():
+                with head.head_monitor.probe_if_request_is_slow():
                     handle = await asyncio.get_running_loop().run_in_executor(
                         _handle_lookup_executor, _look_up_handle, actor
                     )
@@ -56,10 +56,10 @@ async def call_process(
             return await (_await_registry_reply(handle, reply) if actor == REGISTRY_ACTOR_NAME else reply)
     except RayActorError as error:
         reason = f"the actor is not running or cannot be reached ({type(error).__name__})"
-        raise Unreachable(describe_actor(actor), reason) from error
+        raise Unreachable(actor_display_name(actor), reason) from error
     except TimeoutError as error:
         raise Unreachable(
-            describe_actor(actor), f"no response to the {method!r} request within {seconds:g} s"
+            actor_display_name(actor), f"no response to the {method!r} request within {seconds:g} s"
         ) from error
     except RayError as error:
         raise to_raylite_error(error, actor) from error
@@ -75,7 +75,7 @@ def _look_up_handle(actor: str) -> Any:
     """Return the named actor's handle. Start the registry if a process killed it and then failed to restart it."""
     if not ray.is_initialized():  # asked for an actor, Ray would start a cluster by itself
         raise Unreachable(
-            describe_actor(actor),
+            actor_display_name(actor),
             "the actor cannot be reached, because this process has disconnected from the Ray cluster",
             "Connect to raylite again.",
         )
@@ -84,7 +84,7 @@ def _look_up_handle(actor: str) -> Any:
     except ValueError:
         plan = nodes.load_registry_start_args() if actor == REGISTRY_ACTOR_NAME else None
         if plan is None:
-            raise Unreachable(describe_actor(actor), NOT_RUNNING_REASON) from None
+            raise Unreachable(actor_display_name(actor), ACTOR_NOT_RUNNING_REASON) from None
         return launch.start_registry(plan, call_process)
 
 
@@ -100,7 +100,8 @@ async def _await_registry_reply(registry: Any, reply: Any) -> Any:
             await asyncio.wait([waiting, check], return_when=asyncio.FIRST_COMPLETED)
             if check.done() and check.result():
                 raise Unreachable(
-                    describe_actor(REGISTRY_ACTOR_NAME), "the actor did not respond and has been restarted"
+                    actor_display_name(REGISTRY_ACTOR_NAME),
+                    "the actor did not respond and has been restarted",
                 )
         return waiting.result()
     finally:
@@ -132,7 +133,9 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
     if plan is None:
         return False
     # Most processes never need the supervisor. Importing it takes too long for an event loop.
-    await to_daemon_thread(lambda: importlib.import_module("raylite.actors.registry.supervision.supervisor"))
+    await run_in_daemon_thread(
+        lambda: importlib.import_module("raylite.actors.registry.supervision.supervisor")
+    )
     from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector  # noqa: PLC0415
     from raylite.actors.registry.supervision.supervisor import detect_registry_failure  # noqa: PLC0415
 
@@ -142,8 +145,8 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
         return True
 
     async def inspect(member: Member) -> object:
-        request = encode_payload(m.InspectLog(plan.record.registry_id))
-        return decode_payload(await call_process(member.follower, "ask", request))
+        request = encode_wire_message(m.InspectLog(plan.record.registry_id))
+        return decode_wire_message(await call_process(member.follower, "ask", request))
 
     def replace(failure: ActorFailure) -> None:
         is_first = (

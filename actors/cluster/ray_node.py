@@ -17,7 +17,7 @@ from raylite.policies.errors import ParameterError
 LOOPBACK_IP = "127.0.0.1"
 NODE_IP_ENV_VAR = "RAYLITE_NODE_IP"
 _MULTI_NODE_ENV_VAR = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # despite its name, Ray reads it on Linux too
-_LOOPBACK_IP_ALIAS = "127.0.0.01"
+_ZERO_PADDED_LOOPBACK_IP = "127.0.0.01"
 RAY_COMMAND = (sys.executable, "-c", f"from {__name__} import main; main()")
 """The command line that runs Ray's CLI with raylite's changes to the dashboard's and the raylet's commands."""
 
@@ -48,7 +48,7 @@ def _is_own_address(text: str) -> bool:
     return not (address.is_unspecified or address.is_multicast)
 
 
-def node_environment(ip: str) -> dict[str, str]:
+def env_vars_for_node_ip(ip: str) -> dict[str, str]:
     """Return the environment variables that make a Ray node listen on `ip`.
 
     Without them, Ray replaces a loopback address with the machine's external address.
@@ -63,7 +63,7 @@ def make_ray_accept_node_ip(ip: str) -> Generator[None]:
     The setting is undone afterwards, because the process may join a multi-node cluster later.
     """
     variable = os.environ.get(_MULTI_NODE_ENV_VAR)
-    os.environ.update(node_environment(ip))
+    os.environ.update(env_vars_for_node_ip(ip))
     try:
         with ray_private.override_ray_constant("ENABLE_RAY_CLUSTER", ip != LOOPBACK_IP):
             yield
@@ -74,22 +74,22 @@ def make_ray_accept_node_ip(ip: str) -> Generator[None]:
             os.environ[_MULTI_NODE_ENV_VAR] = variable
 
 
-def with_loopback_alias(address: str) -> str:
+def zero_pad_loopback_ip(address: str) -> str:
     """Spell a loopback "host:port" so that any Ray driver can join it. Return other addresses unchanged.
 
     Ray replaces exactly "127.0.0.1" and "localhost" with the machine's outward address, where a loopback
     node does not listen. It leaves "127.0.0.01" alone, which is the same address and needs no DNS query.
     """
     host, _, port = address.rpartition(":")
-    return f"{_LOOPBACK_IP_ALIAS}:{port}" if host in (LOOPBACK_IP, "localhost") else address
+    return f"{_ZERO_PADDED_LOOPBACK_IP}:{port}" if host in (LOOPBACK_IP, "localhost") else address
 
 
-def is_loopback_alias(address: str) -> bool:
-    """Return whether an address has the loopback spelling "127.0.0.01", which `with_loopback_alias` produces."""
-    return address.rpartition(":")[0] == _LOOPBACK_IP_ALIAS
+def is_zero_padded_loopback(address: str) -> bool:
+    """Return whether an address has the loopback spelling "127.0.0.01", which `zero_pad_loopback_ip` produces."""
+    return address.rpartition(":")[0] == _ZERO_PADDED_LOOPBACK_IP
 
 
-def _without_usage_stats(command: list[str]) -> list[str]:
+def _command_without_usage_stats(command: list[str]) -> list[str]:
     """Return the command of Ray's dashboard, changed so that `ray_dashboard.py` disables usage statistics.
 
     Ray starts the dashboard process even with `include_dashboard=False`.
@@ -100,18 +100,18 @@ def _without_usage_stats(command: list[str]) -> list[str]:
     return [command[0], "-P", *command[1:script], launcher, *command[script:]]
 
 
-def _with_loopback_alias_gcs_address(command: list[str]) -> list[str]:
-    """Return the raylet's command with a loopback `--gcs-address` spelled as `with_loopback_alias` spells it.
+def _zero_pad_loopback_in_gcs_address(command: list[str]) -> list[str]:
+    """Return the raylet's command with a loopback `--gcs-address` spelled as `zero_pad_loopback_ip` spells it.
 
     `ray.init("auto")` reads the head's address from that command.
     """
     if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
         return command  # certificates name the usual spelling
-    usual, alias = (f"--gcs-address={host}:" for host in (LOOPBACK_IP, _LOOPBACK_IP_ALIAS))
+    usual, alias = (f"--gcs-address={host}:" for host in (LOOPBACK_IP, _ZERO_PADDED_LOOPBACK_IP))
     return [part.replace(usual, alias) for part in command]
 
 
-def _with_dashboard_agent_port(command: list[str]) -> list[str]:
+def _add_dashboard_agent_port_flag(command: list[str]) -> list[str]:
     """Tell the raylet the HTTP port of its dashboard agent, if the agent's other ports are fixed too.
 
     The raylet exits if it has not learned a port from the agent within 15 s, which a busy machine can exceed.
@@ -126,8 +126,8 @@ def _with_dashboard_agent_port(command: list[str]) -> list[str]:
 def patch_ray_process_commands() -> AbstractContextManager[None]:
     """Adjust the commands of the dashboard and the raylet of a node that this process starts inside the block."""
     return ray_private.patch_process_commands(
-        dashboard=_without_usage_stats,
-        raylet=lambda command: _with_dashboard_agent_port(_with_loopback_alias_gcs_address(command)),
+        dashboard=_command_without_usage_stats,
+        raylet=lambda command: _add_dashboard_agent_port_flag(_zero_pad_loopback_in_gcs_address(command)),
     )
 
 

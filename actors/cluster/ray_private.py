@@ -22,7 +22,7 @@ from raylite.policies.errors import UnsupportedVersion
 from raylite.policies.system import RAY_NAMESPACE
 
 _GCS_KV_NAMESPACE: Final = RAY_NAMESPACE.encode()
-_SHARED_TASK_DEFINITION_UUID: Final = UUID(int=0)
+_FIXED_REMOTE_FUNCTION_UUID: Final = UUID(int=0)
 
 
 @cache
@@ -174,7 +174,7 @@ def _global_state_accessor() -> Any:
     return _import_private_ray_module("ray._private.state").state._connect_and_get_accessor()
 
 
-def node_types() -> dict[str, str]:
+def autoscaler_node_types() -> dict[str, str]:
     """Return the autoscaler's node type of each node, which is "" for a node that the autoscaler did not start."""
     client = _import_private_ray_module("ray._private.worker").global_worker.gcs_client
     found = client.get_all_node_info(timeout=limits.ACTOR_CALL_TIMEOUT_SECONDS)
@@ -186,9 +186,9 @@ def draining_nodes() -> dict[str, int]:
     return dict(_import_private_ray_module("ray._private.state").state.get_draining_nodes())
 
 
-def deduplicate_task_definition(task: Any) -> None:
+def export_remote_function_only_once(task: Any) -> None:
     """Make Ray store a remote function once. Otherwise each `ray.remote` call adds a copy to the GCS."""
-    task._uuid = _SHARED_TASK_DEFINITION_UUID
+    task._uuid = _FIXED_REMOTE_FUNCTION_UUID
 
 
 # This process's connection
@@ -211,7 +211,7 @@ def reread_auth_token() -> None:
     _import_private_ray_module("ray._raylet").AuthenticationTokenLoader.instance().reset_cache()
 
 
-def cluster_token() -> str:
+def cluster_auth_token() -> str:
     """Return the Ray cluster's token, or "" if authentication is off. A token file can exist in either case."""
     loader = _import_private_ray_module("ray._raylet").AuthenticationTokenLoader.instance()
     return str(loader.get_raw_token(ignore_auth_mode=False) or "")

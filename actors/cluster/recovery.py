@@ -23,7 +23,7 @@ from raylite.policies.errors import Corrupt, NotAllowed
 from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
 
 
-def begin_system_recovery(
+def begin_recovery_from_cold_storage(
     directory: DataDirectory, address: str, disks: Iterable[DirectoryContents]
 ) -> SystemRecord:
     """Begin to recover a system from the cold storage at `address`. Store and return its `SystemRecord`.
@@ -41,7 +41,7 @@ def begin_system_recovery(
     if begun is None:
         begun = _build_recovered_system_record(address)
         directory.set_cold_storage_address(address)
-    directory.store_metadata(begun, None, 0)
+    directory.store_system_identity_and_followers(begun, None, 0)
     return begun
 
 

@@ -11,7 +11,7 @@ from ray.exceptions import RayError
 
 from raylite.actors.cluster import ray_private
 from raylite.actors.platform.executor import DaemonExecutor
-from raylite.policies.restarts import Restart, history_with_restart, recent_restarts
+from raylite.policies.restarts import Restart, add_restart_to_history, recent_restarts
 
 _HISTORY_GCS_KEY: Final = b"restarts"
 _HISTORY_DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])
@@ -36,4 +36,4 @@ def add(restart: Restart) -> None:
 
 def _store_restart(restart: Restart) -> None:
     with contextlib.suppress(RayError):
-        ray_private.kv_put(_HISTORY_GCS_KEY, msgspec.msgpack.encode(history_with_restart(read(), restart)))
+        ray_private.kv_put(_HISTORY_GCS_KEY, msgspec.msgpack.encode(add_restart_to_history(read(), restart)))

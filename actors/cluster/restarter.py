@@ -30,14 +30,14 @@ from raylite.policies.system import RAY_NAMESPACE
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_ACTOR_RECIPE_KEY_PREFIX: Final = "recipe/"
+_ACTOR_START_ARGS_GCS_KEY_PREFIX: Final = "recipe/"
 _DEAD_ACTOR_POLL_SECONDS: Final = 0.04
 """The interval between checks for dead actors. A check reads locally cached states, and sends no request."""
 _NEW_ACTOR_SCAN_INTERVAL_SECONDS: Final = 0.5
 """The interval at which the restarter reads the GCS to find newly started actors to watch."""
 RESTART_BACKOFF: Final = Backoff(0.5, 30.0)
 """Delays of the restarts of an actor that keeps failing soon after its start. Its first restart is immediate."""
-BACKOFF_RESET_SECONDS: Final = 2.0
+UPTIME_TO_RESET_BACKOFF_SECONDS: Final = 2.0
 """Time for which an actor must run before its earlier failures are forgotten."""
 
 
@@ -103,7 +103,7 @@ class RayRestarterBackend:
         # The `runtime_env` depends on the creating process, and may name a package that Ray has deleted since.
         options = job_environment.runtime_env_actor_options() | recipe.options
         try:
-            return _actor_class(recipe.actor_class).options(**options).remote(*recipe.arguments)
+            return _cached_ray_actor_class(recipe.actor_class).options(**options).remote(*recipe.arguments)
         except ActorAlreadyExistsError:
             return None
 
@@ -125,7 +125,7 @@ RAY_RESTARTER_BACKEND: Final[RestarterBackend] = RayRestarterBackend()
 
 
 @lru_cache(maxsize=64)
-def _actor_class(kind: type) -> Any:
+def _cached_ray_actor_class(kind: type) -> Any:
     """Return the cached Ray actor class. Each `ray.remote` adds a copy to the GCS, which never deletes it."""
     return ray.remote(kind)
 
@@ -136,14 +136,14 @@ def start_restartable_actor(
     """Start an actor that is restarted after a failure. Return None if another actor has the name. Blocks."""
     handle = actors.create_actor(recipe)
     if handle is not None:
-        key = f"{_ACTOR_RECIPE_KEY_PREFIX}{recipe.options['name']}/{actors.actor_id(handle)}"
+        key = f"{_ACTOR_START_ARGS_GCS_KEY_PREFIX}{recipe.options['name']}/{actors.actor_id(handle)}"
         actors.kv_put(key.encode(), cloudpickle.dumps(recipe))
     return handle
 
 
 def cancel_restart(name: str, actors: RestarterBackend = RAY_RESTARTER_BACKEND) -> None:
     """Keep the named actor from being restarted, even if it has died already. Blocks."""
-    for key in actors.kv_keys(f"{_ACTOR_RECIPE_KEY_PREFIX}{name}/".encode()):
+    for key in actors.kv_keys(f"{_ACTOR_START_ARGS_GCS_KEY_PREFIX}{name}/".encode()):
         actors.kv_delete(key)
 
 
@@ -153,14 +153,14 @@ def restartable_actor_names(prefix: str, actors: RestarterBackend = RAY_RESTARTE
     Unlike Ray's list of actors, the result includes dead actors that await their restart.
     """
     return {
-        _parse_actor_recipe_gcs_key(key)[0]
-        for key in actors.kv_keys(f"{_ACTOR_RECIPE_KEY_PREFIX}{prefix}".encode())
+        _actor_name_and_id_from_gcs_key(key)[0]
+        for key in actors.kv_keys(f"{_ACTOR_START_ARGS_GCS_KEY_PREFIX}{prefix}".encode())
     }
 
 
 def is_restartable(name: str, actors: RestarterBackend = RAY_RESTARTER_BACKEND) -> bool:
     """Return whether the named actor runs or awaits its restart. Blocks."""
-    return bool(actors.kv_keys(f"{_ACTOR_RECIPE_KEY_PREFIX}{name}/".encode()))
+    return bool(actors.kv_keys(f"{_ACTOR_START_ARGS_GCS_KEY_PREFIX}{name}/".encode()))
 
 
 @dataclass(slots=True)
@@ -206,17 +206,17 @@ class Restarter:
 
     def refresh_watched_actors(self) -> None:
         """Start watching the actors that were newly registered in the GCS, and restart those that are already dead."""
-        keys = self._backend.kv_keys(_ACTOR_RECIPE_KEY_PREFIX.encode())
+        keys = self._backend.kv_keys(_ACTOR_START_ARGS_GCS_KEY_PREFIX.encode())
         self._watched_processes = {
             key: self._watched_processes[key] for key in keys if key in self._watched_processes
         }
-        names = {_parse_actor_recipe_gcs_key(key)[0] for key in keys}
+        names = {_actor_name_and_id_from_gcs_key(key)[0] for key in keys}
         self._failure_counts_by_actor = {
             name: count for name, count in self._failure_counts_by_actor.items() if name in names
         }
         for key in keys:
             if key not in self._watched_processes:
-                name, actor_id = _parse_actor_recipe_gcs_key(key)
+                name, actor_id = _actor_name_and_id_from_gcs_key(key)
                 handle = self._backend.watch_actor(name)
                 is_same = handle is not None and self._backend.actor_id(handle) == actor_id
                 self._watched_processes[key] = _WatchedProcess(handle if is_same else None)
@@ -232,7 +232,7 @@ class Restarter:
             elif one.first_seen_alive_at is None and self._backend.is_known_alive(one.handle):
                 one.first_seen_alive_at = now
 
-    def _count_failure(self, name: str, *, is_first: bool) -> float:
+    def _record_failure_and_get_backoff(self, name: str, *, is_first: bool) -> float:
         """Count a failure of an actor, and return the delay of its restart in seconds."""
         earlier = 0 if is_first else self._failure_counts_by_actor.get(name, 0)
         self._failure_counts_by_actor[name] = earlier + 1
@@ -241,7 +241,7 @@ class Restarter:
         )
 
     def _handle_death(self, key: bytes, process: _WatchedProcess, now: float) -> None:
-        name, actor_id = _parse_actor_recipe_gcs_key(key)
+        name, actor_id = _actor_name_and_id_from_gcs_key(key)
         death = self._backend.death_reason(actor_id)
         if death is None:  # the GCS has freed the name, but has not recorded the death yet
             del self._watched_processes[key]  # the next scan looks again
@@ -251,13 +251,13 @@ class Restarter:
         if cause and process.restart_at is None:
             has_run = (
                 process.first_seen_alive_at is not None
-                and now - process.first_seen_alive_at >= BACKOFF_RESET_SECONDS
+                and now - process.first_seen_alive_at >= UPTIME_TO_RESET_BACKOFF_SECONDS
             )
-            process.restart_at = now + self._count_failure(name, is_first=has_run)
+            process.restart_at = now + self._record_failure_and_get_backoff(name, is_first=has_run)
             if now < process.restart_at:
                 return
         recipe = self._backend.kv_get(key) if cause else None
-        successor = self._start_from_recipe(name, recipe) if recipe else None
+        successor = self._start_actor_from_pickled_args(name, recipe) if recipe else None
         # A successor comes first, so that a crash of this process cannot lose the recipe.
         is_wanted = self._backend.kv_delete(key)
         del self._watched_processes[key]
@@ -268,7 +268,7 @@ class Restarter:
         elif cause and is_wanted:
             self._on_restart(name, cause, message)
 
-    def _start_from_recipe(self, name: str, recipe: bytes) -> Any:
+    def _start_actor_from_pickled_args(self, name: str, recipe: bytes) -> Any:
         """Start an actor from its pickled `ActorStartRecipe`. Return its handle, or None if none was started.
 
         If the recipe does not work here, as a gateway's does not on a node without its packages, the error is
@@ -285,6 +285,6 @@ class Restarter:
             return None
 
 
-def _parse_actor_recipe_gcs_key(key: bytes) -> tuple[str, str]:
-    name, _, actor_id = key.decode().removeprefix(_ACTOR_RECIPE_KEY_PREFIX).rpartition("/")
+def _actor_name_and_id_from_gcs_key(key: bytes) -> tuple[str, str]:
+    name, _, actor_id = key.decode().removeprefix(_ACTOR_START_ARGS_GCS_KEY_PREFIX).rpartition("/")
     return name, actor_id

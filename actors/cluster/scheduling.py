@@ -8,7 +8,7 @@ from typing import Any
 
 from raylite.actors.cluster import nodes
 from raylite.policies.errors import Unreachable
-from raylite.policies.placement.storage_nodes import nodes_for_starting_actors, ranked_node_groups
+from raylite.policies.placement.storage_nodes import node_preference_tiers, nodes_for_non_follower_actors
 from raylite.policies.system import STORAGE_NODE_LABEL, FollowerLocation, Node, NodeSuitability
 
 
@@ -45,10 +45,10 @@ def actor_placement_options(
     )
     held = {site.node for site in sites or (plan.sites if plan else ())}
     alive = [one for one in alive if one.id not in incompatible] or alive
-    serving = nodes_for_starting_actors(alive, held, labelled=plan is not None and plan.goal.labelled)
+    serving = nodes_for_non_follower_actors(alive, held, labelled=plan is not None and plan.goal.labelled)
     if not serving:
         raise no_usable_node_error()
-    choices = ranked_node_groups(serving, region, avoid, strictly=strictly, off_head=off_head)
+    choices = node_preference_tiers(serving, region, avoid, strictly=strictly, off_head=off_head)
     named = [one for one in alive if one.id == node and node in held and not one.draining]
     first = named or [random.choice(choices[0])]
     return {
@@ -62,7 +62,7 @@ def storage_nodes() -> list[Node]:
     plan, alive = nodes.load_registry_start_args(), nodes.live_nodes()
     held = {site.node for site in plan.sites} if plan else set[str]()
     kept = [one for one in alive if one.id in held and one.suitability < NodeSuitability.EXCLUDED]
-    return kept or nodes_for_starting_actors(alive, held)
+    return kept or nodes_for_non_follower_actors(alive, held)
 
 
 def no_usable_node_error() -> Unreachable:

@@ -17,16 +17,16 @@ from raylite.actors.ports.cluster import DiskScanResult
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.limits import FOLLOWERS
-from raylite.policies.placement.followers import place_followers
+from raylite.policies.placement.followers import assign_follower_actors_to_nodes
 from raylite.policies.placement.storage_nodes import (
-    ALL_USEFUL_NODES,
+    DEFAULT_JOURNAL_SCAN_SCOPE,
     DEFAULT_STORAGE_NODE_GOAL,
-    SCAN_FOLLOWER_NODES_ONLY,
+    MAX_FOLLOWER_SPREAD_REQUEST,
     ExtraFollowerNodeRequest,
     JournalScanScope,
+    nodes_eligible_for_followers,
     nodes_for_new_followers,
     updated_storage_node_goal,
-    usable_nodes,
 )
 from raylite.policies.system import (
     STORAGE_NODE_LABEL,
@@ -55,7 +55,7 @@ def assign_followers_to_nodes(
     *,
     spare: bool = False,
     goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL,
-    growth: ExtraFollowerNodeRequest = ALL_USEFUL_NODES,
+    growth: ExtraFollowerNodeRequest = MAX_FOLLOWER_SPREAD_REQUEST,
 ) -> tuple[FollowerLocation, ...]:
     """Choose and return the node of each follower.
 
@@ -78,8 +78,8 @@ def assign_followers_to_nodes(
     """
     before, alive = tuple(known), {node.id for node in nodes}
     unavailable = alive - disks.keys()
-    usable = {node.id for node in usable_nodes(nodes, labelled=goal.labelled)}
-    homes = _choose_node_for_each_journal(disks, {site.follower: site.node for site in before}, usable)
+    usable = {node.id for node in nodes_eligible_for_followers(nodes, labelled=goal.labelled)}
+    homes = _choose_node_per_follower_journal(disks, {site.follower: site.node for site in before}, usable)
     starting = {follower_number(site.follower): site.node for site in before if site.node in disks}
     draining = {node.id for node in nodes if node.draining} & unavailable
     running = {follower_number(site.follower) for site in before if site.node in draining}
@@ -89,7 +89,7 @@ def assign_followers_to_nodes(
     first_new = next_follower_number(disks, before)
     absent = 0 if spare else first_new - len(homes)
     chosen = [node for node in nodes if node.id in held - unavailable]
-    sites = place_followers(chosen, homes, first_new, FOLLOWERS - absent)
+    sites = assign_follower_actors_to_nodes(chosen, homes, first_new, FOLLOWERS - absent)
     return tuple(_assign_simulated_region(site, virtual) for site in sites) if virtual else sites
 
 
@@ -116,7 +116,7 @@ def assign_followers_at_startup(
         for node in nodes
         if node.autoscaled and not node.storage_label and not disks[node.id].journals
     }
-    has_others = any(node.id not in optional for node in usable_nodes(nodes))
+    has_others = any(node.id not in optional for node in nodes_eligible_for_followers(nodes))
     if not take_autoscaled and has_others and any(site.node in optional for site in sites):
         others = {node: one for node, one in disks.items() if node not in optional}
         sites = assign_followers_to_nodes(nodes, others, (), virtual, spare=spare)
@@ -141,7 +141,7 @@ def scan_disks_at_startup(
         UnsupportedVersion: A node that raylite may take has another version of raylite, or data of an unknown format.
     """
     alive = nodes.live_nodes()
-    usable = usable_nodes(alive)
+    usable = nodes_eligible_for_followers(alive)
     found = nodes.scan_data_directories(usable, data_dir, failed, fatal=(UnsupportedVersion,))
     found |= nodes.scan_data_directories(
         [one for one in alive if one not in usable and not one.draining], data_dir, {}
@@ -179,7 +179,7 @@ def next_follower_number(disks: DirectoryContentsByNode, known: Iterable[Followe
     return max(used, default=-1) + 1
 
 
-def _choose_node_for_each_journal(
+def _choose_node_per_follower_journal(
     disks: DirectoryContentsByNode, before: Mapping[str, str], usable: Collection[str]
 ) -> dict[int, str]:
     """Choose a node for each follower whose journal was found on disk. Return node ids by follower number.
@@ -189,7 +189,7 @@ def _choose_node_for_each_journal(
     """
     homes: dict[int, str] = {}
     twice = {error.where: error for error in duplicate_journal_errors(disks)}
-    for number, found in sorted(_journal_locations(disks).items()):
+    for number, found in sorted(_journal_locations_by_follower(disks).items()):
         loads, there = Counter(homes.values()), [node for node, _ in found]
         had, problem = before.get(follower_name(number), ""), twice.get(follower_name(number))
         if had not in there and problem is not None:
@@ -203,7 +203,7 @@ def _choose_node_for_each_journal(
 def duplicate_journal_errors(disks: DirectoryContentsByNode) -> list[Corrupt]:
     """Return an error for each follower whose journal exists on two disks."""
     found: list[Corrupt] = []
-    for number, holders in sorted(_journal_locations(disks).items()):
+    for number, holders in sorted(_journal_locations_by_follower(disks).items()):
         if len({journal.inode for _, journal in holders}) > 1:
             places = " and ".join(f"{journal.path} on node {node[:8]}" for node, journal in holders)
             reason = f"the journal exists more than once, in {places}"
@@ -213,7 +213,9 @@ def duplicate_journal_errors(disks: DirectoryContentsByNode) -> list[Corrupt]:
     return found
 
 
-def _journal_locations(disks: DirectoryContentsByNode) -> dict[int, list[tuple[str, JournalDirectory]]]:
+def _journal_locations_by_follower(
+    disks: DirectoryContentsByNode,
+) -> dict[int, list[tuple[str, JournalDirectory]]]:
     """Return the nodes and directories that have each follower's journal, by follower number."""
     holders: dict[int, list[tuple[str, JournalDirectory]]] = {}
     for node, contents in disks.items():
@@ -226,17 +228,17 @@ def _assign_simulated_region(site: FollowerLocation, virtual: Sequence[str]) -> 
     return FollowerLocation(site.follower, site.node, virtual[follower_number(site.follower) % len(virtual)])
 
 
-FollowerStarter = Callable[[FollowerLocation], object]
+StartFollowerCallback = Callable[[FollowerLocation], object]
 """A function that starts a follower's actor on the node that a `FollowerLocation` names."""
 
 
 def scan_disks_and_start_followers(
     sites: Sequence[FollowerLocation],
     settings: Settings,
-    start: FollowerStarter,
+    start: StartFollowerCallback,
     *,
     spare: bool,
-    scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+    scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
 ) -> DiskScanResult:
     """Scan the nodes' disks, and start the followers whose journals are found there but that `sites` lacks.
 
@@ -259,7 +261,11 @@ def scan_disks_and_start_followers(
     }
     if not (spare or wanted or scope.new_node_ids or scope.extra_nodes.wants_all_useful_nodes):
         return DiskScanResult(sites)
-    candidates = {node.id for node in usable_nodes(alive, labelled=goal.labelled)} if wanted else set[str]()
+    candidates = (
+        {node.id for node in nodes_eligible_for_followers(alive, labelled=goal.labelled)}
+        if wanted
+        else set[str]()
+    )
     due = held | {*scope.new_node_ids} | (candidates - {*scope.skipped_node_ids})
     scanned = [node for node in alive if node.id in due and not node.draining]
     disks = nodes.scan_data_directories(scanned, settings.data_dir, failed)
@@ -287,7 +293,9 @@ def scan_disks_and_start_followers(
             site.node: ray_actors.find_actor_handle(site.follower) for site in sites if site.node in draining
         }
         running = [handle for handle in leaving.values() if handle is not None]
-        nodes.store_metadata_through_followers(running, settings.data_dir, plan.record, first, next_follower)
+        nodes.store_system_metadata_via_followers(
+            running, settings.data_dir, plan.record, first, next_follower
+        )
     if 2 * kept < len(there):  # a new follower's number could be reused
         placed = tuple(site for site in placed if follower_number(site.follower) < known)
     for site in placed:
@@ -324,7 +332,7 @@ def describe_node_failures(failed: Mapping[str, str]) -> list[str]:
     return [f"node {node[:8]}: {why}" for node, why in sorted(failed.items())]
 
 
-def _start_follower_on_assigned_node(site: FollowerLocation, start: FollowerStarter) -> None:
+def _start_follower_on_assigned_node(site: FollowerLocation, start: StartFollowerCallback) -> None:
     """Start a follower on its assigned node.
 
     First kill the follower's old actor if Ray still lists it on another node id, as it may after a node's restart.

@@ -32,10 +32,10 @@ from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.core import messages as m
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.actors.stream.codec import decode_payload, encode_payload
-from raylite.actors.stream.handshake import derive_key
+from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
+from raylite.actors.stream.handshake import derive_auth_key
 from raylite.policies import limits
-from raylite.policies.config import checked_config, extra_takeover_seconds
+from raylite.policies.config import config_with_overrides, lease_seconds_above_default
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
 from raylite.policies.placement.followers import choose_followers
@@ -102,7 +102,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
         """Return whether an address names this cluster's head or its dashboard, in any spelling of loopback."""
 
         def plain(text: str) -> str:
-            return ray_node.with_loopback_alias(text.removeprefix("http://").rstrip("/"))
+            return ray_node.zero_pad_loopback_ip(text.removeprefix("http://").rstrip("/"))
 
         return bool(address) and plain(address) in (plain(self.address), plain(self.dashboard))
 
@@ -188,10 +188,10 @@ def connect_or_start_ray(address: str) -> None:
         with (
             ray_node.make_ray_accept_node_ip(ip),
             ray_node.patch_ray_process_commands(),
-            uv_run.skip_environment_copy(),
+            uv_run.disable_uv_env_upload(),
         ):
             _connect(address, {"object_store_memory": RAY_OBJECT_STORE_BYTES, "_node_ip_address": ip})
-    elif ray_node.is_loopback_alias(address) or _is_loopback_only(address):
+    elif ray_node.is_zero_padded_loopback(address) or _is_loopback_only(address):
         with ray_node.make_ray_accept_node_ip(
             ray_node.LOOPBACK_IP
         ):  # the usual spelling, which TLS certificates name
@@ -205,13 +205,13 @@ def _is_loopback_only(address: str) -> bool:
 
     Ray would fail to connect to it, because Ray replaces a loopback address with the machine's external address.
     """
-    is_replaced = ray_node.with_loopback_alias(address) != address
+    is_replaced = ray_node.zero_pad_loopback_ip(address) != address
     return is_replaced and is_listening(address) and not is_listening(ray_private.resolve_address(address))
 
 
 def _connect(address: str, options: dict[str, Any]) -> None:
     try:
-        with uv_run.ray_init_context():
+        with uv_run.apply_uv_env_upload_setting():
             nodes.connect(address, options)
     except Exception as error:  # Ray raises Exception itself when a node does not start in time
         versions = re.findall(r"Ray: (\S+)\s+Python: (\S+)", str(error))
@@ -255,7 +255,7 @@ def join(cluster: ClusterFile) -> None:
         os.environ["RAY_AUTH_MODE"] = "token"
         os.environ["RAY_AUTH_TOKEN"] = cluster.token
         ray_private.reread_auth_token()
-    with uv_run.skip_environment_copy() if cluster.python_prefix == sys.prefix else nullcontext():
+    with uv_run.disable_uv_env_upload() if cluster.python_prefix == sys.prefix else nullcontext():
         connect_or_start_ray(cluster.address)
 
 
@@ -304,28 +304,28 @@ def start_system(
         ForeignDirectory: A disk has the files of another system.
         Corrupt: Two disks have the journal of one follower.
     """
-    checked_config(overrides, directory.read_config())  # fail before anything is changed
+    config_with_overrides(overrides, directory.read_config())  # fail before anything is changed
     if (
         nodes.load_registry_start_args() is None
     ):  # an earlier start may have been interrupted, even one of another system
         for left_over in (
-            *ray_actors.list_running_or_restarting("follower:"),
+            *ray_actors.running_or_restarting_actor_names("follower:"),
             REGISTRY_ACTOR_NAME,
             ROUTING_ACTOR_NAME,
         ):
             ray_actors.kill_actor_by_name(left_over)
-    directory.wait_for_journal_locks()
+    directory.wait_until_journals_unlocked()
     live, held = read_data_directories(directory, virtual)
     if all(one.system_record is None for one in (directory.read_contents(), *held.values())):
         cold_location.check_cold_storage_unclaimed(cold_location.choose_cold_storage_address(directory, cold))
     record = directory.ensure_system_record(held.values())
-    key = derive_key((ray_private.cluster_token() or record.secret).encode(), record.system_id)
+    key = derive_auth_key((ray_private.cluster_auth_token() or record.secret).encode(), record.system_id)
     address = cold_location.claim_cold_storage(directory, record, cold)
     settings = Settings(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,
-        directory.update_retention_seconds(retention_seconds), directory.update_config(overrides),
+        directory.update_cold_retention_seconds(retention_seconds), directory.update_config(overrides),
     )  # fmt: skip
-    members = directory.read_first_registry_members()
+    members = directory.read_initial_registry_followers()
     # Until the registry has members, absent followers hold no data: they are left from an interrupted start.
     sites, goal = survey.assign_followers_at_startup(
         live, held, virtual, spare=members is None, take_autoscaled=take_autoscaled
@@ -336,7 +336,7 @@ def start_system(
     _store_system_metadata_on_nodes(
         others, directory, record, members, survey.next_follower_number(held, sites), required
     )
-    job_environment.choose_runtime_env()
+    job_environment.choose_and_store_runtime_env()
     preflight.check_node_ports_and_disks(
         [one for one in live if one.id in {site.node for site in sites}], settings
     )
@@ -352,7 +352,7 @@ def start_system(
         record, members, sites, settings, goal, members, survey.next_follower_number(held, sites)
     )
     nodes.store_registry_start_args(plan)
-    _start_registry_and_wait(plan, retry_seconds + 2 * extra_takeover_seconds(settings.config))
+    _start_registry_and_wait(plan, retry_seconds + 2 * lease_seconds_above_default(settings.config))
     ray_actors.wait_for_results([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
     return settings
 
@@ -371,7 +371,7 @@ def _start_registry_and_wait(plan: RegistryStartArguments, retry_seconds: float)
             return
 
 
-def recover_system(
+def recover_system_from_cold_storage(
     directory: DataDirectory,
     virtual: Sequence[str],
     regions: Regions,
@@ -384,14 +384,14 @@ def recover_system(
     """Start a system that continues from the cold storage of a system whose disks are lost.
 
     If `discarded` is a system's id, that system's files on the nodes are moved aside first. Raises `NotAllowed` if the
-    nodes have any other system's files, and the errors of `start_system` and `recovery.begin_system_recovery`.
+    nodes have any other system's files, and the errors of `start_system` and `recovery.begin_recovery_from_cold_storage`.
     """
     live, held = read_data_directories(directory, virtual, needs_all=bool(discarded))
     if discarded:
-        directory.move_system_files_to_subfolder(discarded)
-        nodes.move_system_files_aside([] if virtual else live, str(directory.path), discarded)
+        directory.move_discarded_system_files_aside(discarded)
+        nodes.move_raylite_data_to_subfolder([] if virtual else live, str(directory.path), discarded)
         live, held = read_data_directories(directory, virtual)
-    recovery.begin_system_recovery(
+    recovery.begin_recovery_from_cold_storage(
         directory, cold_location.choose_cold_storage_address(directory, cold), held.values()
     )
     return start_system(
@@ -459,7 +459,7 @@ def _store_system_metadata_on_nodes(
     required: int,
 ) -> None:
     """Store the system's metadata on every node. Raise `Unreachable` if fewer than `required` nodes have stored it."""
-    directory.store_metadata(record, members, next_follower)
+    directory.store_system_identity_and_followers(record, members, next_follower)
     failed: dict[str, str] = {}
     kept = nodes.store_system_metadata(live, str(directory.path), record, members, next_follower, failed)
     if kept < required:
@@ -482,11 +482,11 @@ def _choose_first_registry_members(
     The membership is stored on every node before the log is bootstrapped.
     """
     chosen = choose_followers(record.registry_id, sites, sites[0].region, settings.regions)
-    join = encode_payload(m.Join(record.registry_id))
+    join = encode_wire_message(m.Join(record.registry_id))
     answers = ray_actors.wait_for_results(
         [actors[one].ask.remote(join) for one in chosen], "durability followers"
     )
-    joined = [decode_payload(answer) for answer in answers]
+    joined = [decode_wire_message(answer) for answer in answers]
     named = [
         Member(follower, one.incarnation)
         for follower, one in zip(chosen, joined, strict=True)
@@ -499,7 +499,7 @@ def _choose_first_registry_members(
         )
         raise Unreachable("the registry", reason, _CHECK_NODES_ADVICE)
     members = Members(tuple(named))
-    directory.store_first_registry_members(members)
+    directory.store_initial_registry_followers(members)
     _store_system_metadata_on_nodes(live, directory, record, members, 0, len(live))
     return members
 
@@ -534,5 +534,5 @@ def _bootstrap_registry_log(record: SystemRecord, members: Members, started: Map
 def _call_followers(
     actors: Mapping[str, Any], messages: Mapping[str, m.Bootstrap | m.InspectLog]
 ) -> list[object]:
-    calls = [actor.ask.remote(encode_payload(messages[name])) for name, actor in actors.items()]
-    return [decode_payload(answer) for answer in ray_actors.gather_successful_call_results(calls)]
+    calls = [actor.ask.remote(encode_wire_message(messages[name])) for name, actor in actors.items()]
+    return [decode_wire_message(answer) for answer in ray_actors.gather_successful_call_results(calls)]

@@ -13,26 +13,26 @@ from typing import Final
 
 from raylite.actors.cluster import ray_private
 
-_UV_RUN_RUNTIME_ENV_FLAG_NAME: Final = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
-_active_skip_env_copy_contexts: Final[list[None]] = []
+_RAY_UV_RUN_HOOK_ENV_VAR: Final = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+_env_upload_disabled_stack: Final[list[None]] = []
 
 
 @contextmanager
-def skip_environment_copy() -> Generator[None]:
+def disable_uv_env_upload() -> Generator[None]:
     """Keep `ray.init` inside the block from copying the `uv run` environment. Child processes are not affected."""
-    _active_skip_env_copy_contexts.append(None)
+    _env_upload_disabled_stack.append(None)
     try:
         yield
     finally:
-        _active_skip_env_copy_contexts.pop()
+        _env_upload_disabled_stack.pop()
 
 
-def ray_init_context() -> AbstractContextManager[None]:
+def apply_uv_env_upload_setting() -> AbstractContextManager[None]:
     """Return a context manager in which `ray.init` does not copy the `uv run` environment to workers.
 
-    It has an effect only inside `skip_environment_copy`, and only if the user has not set
+    It has an effect only inside `disable_uv_env_upload`, and only if the user has not set
     `RAY_ENABLE_UV_RUN_RUNTIME_ENV`.
     """
-    if _active_skip_env_copy_contexts and _UV_RUN_RUNTIME_ENV_FLAG_NAME not in os.environ:
-        return ray_private.override_ray_constant(_UV_RUN_RUNTIME_ENV_FLAG_NAME, False)
+    if _env_upload_disabled_stack and _RAY_UV_RUN_HOOK_ENV_VAR not in os.environ:
+        return ray_private.override_ray_constant(_RAY_UV_RUN_HOOK_ENV_VAR, False)
     return nullcontext()

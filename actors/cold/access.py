@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.connections import OWNER_CHECK_CACHE_SECONDS, connect
+from raylite.actors.cold.connections import STORE_OWNERSHIP_CHECK_TTL_SECONDS, connect
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
@@ -17,7 +17,7 @@ from raylite.policies.system import Settings
 
 ResultT = TypeVar("ResultT")
 _MAX_QUEUED_ARCHIVE_JOBS: Final = 4096
-"""Limit on the cold storage jobs that wait in one `ArchiveWorker`. Only time travel queues more than a few."""
+"""Limit on the cold storage jobs that wait in one `ArchiveJobRunner`. Only time travel queues more than a few."""
 
 
 class StoreFencedError(Exception):
@@ -82,7 +82,7 @@ class RevocableArchiveAccess:
         self.database_id, self._settings = database_id, settings
         self.is_fenced = False
 
-    def open_archive(self, marker_age_seconds: float = OWNER_CHECK_CACHE_SECONDS) -> Archive:
+    def open_archive(self, marker_age_seconds: float = STORE_OWNERSHIP_CHECK_TTL_SECONDS) -> Archive:
         """Open the database's archive for use by one thread at a time.
 
         The archive's first request checks that the store belongs to this system.
@@ -101,7 +101,7 @@ class RevocableArchiveAccess:
             raise _primary_stopped_error()
 
 
-class ArchiveWorker:
+class ArchiveJobRunner:
     """Runs one database's blocking cold storage jobs of one kind, such as uploads, on threads.
 
     Implements `UploadEnvironment`.

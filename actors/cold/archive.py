@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 import msgspec
 
 from raylite.actors.cold import names
-from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder, SegmentRange
+from raylite.actors.cold.chain import LogRangeInSegment, SegmentChain, SegmentChainFinder
 from raylite.actors.cold.manifest import Manifest, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import LogChunkIndexRecord, SegmentIndex, encode_segment
@@ -108,7 +108,7 @@ class Archive:
 
     # Writing
 
-    def upload_empty_snapshot(self, snapshot_upload: SnapshotUpload) -> Manifest:
+    def upload_empty_database_snapshot(self, snapshot_upload: SnapshotUpload) -> Manifest:
         """Archive the empty snapshot with which every database except a fork starts.
 
         The call is idempotent.
@@ -162,7 +162,7 @@ class Archive:
         Objects with invalid names are skipped.
         """
         folder = names.log_folder(self.database_id)
-        after = f"{folder}/{names.listing_start_key(since)}" if since else ""
+        after = f"{folder}/{names.name_prefix_for_log_position(since)}" if since else ""
         return [
             (name, one)
             for one in self.store.list(folder, after)
@@ -180,11 +180,11 @@ class Archive:
         corrupt: dict[str, str] = {}
         while True:
             try:
-                archive_state = self._inspect_once(corrupt)
+                archive_state = self._read_state_and_verify_last_segment(corrupt)
                 # A listing that runs during uploads can miss a segment, so only a second listing proves a
                 # gap.
                 return (
-                    self._inspect_once(corrupt)
+                    self._read_state_and_verify_last_segment(corrupt)
                     if archive_state and archive_state.first_segment_after_gap
                     else archive_state
                 )
@@ -208,7 +208,7 @@ class Archive:
         if problems or without:
             reason = "too few objects are intact to restore the database to this bookmark"
             if problems:
-                reason += f" ({self._format_problems(problems)})"
+                reason += f" ({self._format_corruption_messages(problems)})"
             raise Corrupt("cold storage", f"history up to bookmark {goal}", reason)
         raise BookmarkError(
             str(goal),
@@ -217,7 +217,7 @@ class Archive:
         )
 
     def find_last_complete_entry(
-        self, ranges: Sequence[SegmentRange], until_us: int | None = None
+        self, ranges: Sequence[LogRangeInSegment], until_us: int | None = None
     ) -> LogChunkIndexRecord | None:
         """Return the index record of the last log chunk in `ranges` that completes a log entry, or None.
 
@@ -234,20 +234,20 @@ class Archive:
                     return indexed
         return None
 
-    def _inspect_once(self, corrupt: dict[str, str]) -> ArchiveState | None:
-        archive_state = self._inspect_longest_history(corrupt)
+    def _read_state_and_verify_last_segment(self, corrupt: dict[str, str]) -> ArchiveState | None:
+        archive_state = self._find_newest_restorable_state(corrupt)
         if archive_state and archive_state.segment_chain.ranges:
             self.segment_reader.verify(archive_state.segment_chain.ranges[-1].segment)
         return archive_state
 
-    def _inspect_longest_history(self, corrupt: dict[str, str]) -> ArchiveState | None:
+    def _find_newest_restorable_state(self, corrupt: dict[str, str]) -> ArchiveState | None:
         """Return the archive's state, starting from the snapshot whose following log extends furthest without a gap.
 
         That is normally the newest snapshot.
         """
         best: ArchiveState | None = None
         problems = dict(corrupt)
-        end_sort_key = (0, 0, False)
+        end_position_sort_key = (0, 0, False)
         for manifest in self._read_manifests(corrupt, problems):
             listed = self.list_segments(manifest.snapshot_state.bookmark)
             segments = SegmentChainFinder(
@@ -255,21 +255,25 @@ class Archive:
             )
             chain = segments.find_longest_chain(manifest.snapshot_state.bookmark)
             problems.update({str(name): text for name, text in segments.corrupt_segments.items()})
-            end_sort_key = max([end_sort_key, *(one.end_sort_key for one, _ in listed)])
-            if best is None or chain.end_sort_key > best.segment_chain.end_sort_key:
+            end_position_sort_key = max(
+                [end_position_sort_key, *(one.end_position_sort_key for one, _ in listed)]
+            )
+            if best is None or chain.end_position_sort_key > best.segment_chain.end_position_sort_key:
                 best = self._build_archive_state(
                     manifest, chain, {str(name): one.size for name, one in listed}
                 )
-            if best.segment_chain.end_sort_key >= end_sort_key:
+            if best.segment_chain.end_position_sort_key >= end_position_sort_key:
                 return msgspec.structs.replace(best, problems=tuple(problems.values()))
         if best is None:
             if problems:
-                reason = f"none of the database's snapshots can be used ({self._format_problems(problems)})"
+                reason = f"none of the database's snapshots can be used ({self._format_corruption_messages(problems)})"
                 raise Corrupt("cold storage", names.archive_folder(self.database_id), reason)
             return None
         problem = f"the log in cold storage has a gap after {best.segment_chain.end_position}"
         after_gap = [
-            name for name, _ in self.list_segments() if name.end_sort_key > best.segment_chain.end_sort_key
+            name
+            for name, _ in self.list_segments()
+            if name.end_position_sort_key > best.segment_chain.end_position_sort_key
         ]
         return msgspec.structs.replace(
             best,
@@ -277,11 +281,11 @@ class Archive:
             first_segment_after_gap=min(map(str, after_gap), default="the end of the log"),
         )
 
-    def _format_problems(self, problems: dict[str, str]) -> str:
+    def _format_corruption_messages(self, problems: dict[str, str]) -> str:
         """Join descriptions of corrupt objects into one message, with names relative to the database's folder."""
         folder = f"{names.archive_folder(self.database_id)}/"
         return "; ".join(
-            shorten_corrupt_error_summary(problem).removeprefix(folder) for problem in problems.values()
+            strip_corruption_message_prefix(problem).removeprefix(folder) for problem in problems.values()
         )
 
     def _build_archive_state(
@@ -293,7 +297,7 @@ class Archive:
             RestorePoint(last.position, last.time_us) if last else RestorePoint(state.bookmark, state.time_us)
         )
         size = sum(sizes[str(segment_range.segment)] for segment_range in chain.ranges)
-        return ArchiveState(newest, manifest, chain, size + manifest.ancestor_log_bytes)
+        return ArchiveState(newest, manifest, chain, size + manifest.fork_ancestor_log_bytes)
 
     def _read_manifests(
         self, excluded: Collection[str], problems: dict[str, str], until: Bookmark | None = None
@@ -303,7 +307,7 @@ class Archive:
         A manifest that lists an object named in `excluded` is skipped.
         """
         for name, _ in reversed(self.list_snapshots()):
-            if until and name.end_sort_key > (until.epoch, until.sequence, True):
+            if until and name.end_position_sort_key > (until.epoch, until.sequence, True):
                 continue
             try:
                 manifest = read_manifest(self.store, name)
@@ -328,7 +332,7 @@ class Archive:
         return chain if last and last.position == goal else None
 
 
-def shorten_corrupt_error_summary(summary: str) -> str:
+def strip_corruption_message_prefix(summary: str) -> str:
     """Shorten the summary of a cold storage `Corrupt` error to "object: reason", for quoting in another error."""
     return re.sub(r"^corrupt data in cold storage \((.*?)\): ", r"\1: ", summary)
 

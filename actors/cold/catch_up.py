@@ -17,7 +17,7 @@ from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_CATCH_UP_DONE_THRESHOLD_SECONDS
+from raylite.policies.limits import COLD_CATCH_UP_FINAL_ROUND_SECONDS
 
 
 def open_archive(address: str, system_id: str, database_id: str) -> Archive:
@@ -72,7 +72,7 @@ def catch_up(
                 f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
         generation = _apply_log_or_restore_file(archive, generation, goal)
-        if boottime() - began < COLD_CATCH_UP_DONE_THRESHOLD_SECONDS:
+        if boottime() - began < COLD_CATCH_UP_FINAL_ROUND_SECONDS:
             return generation
 
 

@@ -16,20 +16,20 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.names import PositionSortKey, SegmentName
+from raylite.actors.cold.names import LogPositionSortKey, SegmentName
 from raylite.actors.cold.segment import SegmentIndex
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
 
 SegmentIndexReader = Callable[[SegmentName], SegmentIndex]
-_MAX_CACHED_POSITIONS_PER_SEGMENT: Final = 64
+_MAX_CACHED_DIGESTS_PER_SEGMENT: Final = 64
 """The maximum number of log chunks in a segment for which `SegmentChainFinder` caches the chunks' log positions.
 
 The segments of one large entry all start and end at the same sequence number, so each is checked many times.
 """
 
 
-class SegmentRange(msgspec.Struct, frozen=True):
+class LogRangeInSegment(msgspec.Struct, frozen=True):
     """The log chunks of a segment that follow `after_position`, up to `last_position`.
 
     The segment contains both positions.
@@ -43,12 +43,12 @@ class SegmentRange(msgspec.Struct, frozen=True):
 class SegmentChain(msgspec.Struct, frozen=True):
     """Consecutive ranges of log segments, which form an unbroken log from `start_position`.
 
-    `end_sort_key` orders chains by where they end.
+    `end_position_sort_key` orders chains by where they end.
     """
 
     start_position: Bookmark
-    ranges: tuple[SegmentRange, ...]
-    end_sort_key: PositionSortKey
+    ranges: tuple[LogRangeInSegment, ...]
+    end_position_sort_key: LogPositionSortKey
 
     @property
     def end_position(self) -> Bookmark:
@@ -67,15 +67,20 @@ class SegmentChainFinder:
     def __init__(self, names: Iterable[SegmentName], read_index: SegmentIndexReader) -> None:
         self._segment_index_reader = read_index
         self.corrupt_segments: dict[SegmentName, str] = {}
-        self._position_digests_by_segment: dict[SegmentName, frozenset[bytes]] = {}
+        self._log_digests_by_segment: dict[SegmentName, frozenset[bytes]] = {}
         self._segment_names = sorted(
-            names, key=lambda one: (one.after_position.epoch, one.after_position.sequence, one.end_sort_key)
+            names,
+            key=lambda one: (
+                one.after_position.epoch,
+                one.after_position.sequence,
+                one.end_position_sort_key,
+            ),
         )
         self._segment_start_positions = [
             (one.after_position.epoch, one.after_position.sequence) for one in self._segment_names
         ]
-        self._running_max_end_positions = list(
-            accumulate((one.end_sort_key[:2] for one in self._segment_names), max)
+        self._prefix_max_of_segment_ends = list(
+            accumulate((one.end_position_sort_key[:2] for one in self._segment_names), max)
         )
 
     def find_longest_chain(self, start: Bookmark) -> SegmentChain:
@@ -96,61 +101,70 @@ class SegmentChainFinder:
 
         Each position is visited once, because all chains that lead to a position hold the same log.
         """
-        range_to: dict[bytes, SegmentRange | None] = {start.digest: None}
-        best, end_sort_key = start, (start.epoch, start.sequence, True)
+        range_to: dict[bytes, LogRangeInSegment | None] = {start.digest: None}
+        best, end_position_sort_key = start, (start.epoch, start.sequence, True)
         stack = [start]
         while stack:
-            for segment_range, end in self._ranges_starting_at(stack.pop(), goal):
+            for segment_range, end in self._segment_ranges_starting_at(stack.pop(), goal):
                 if segment_range.last_position.digest in range_to:
                     continue
                 range_to[segment_range.last_position.digest] = segment_range
                 if goal is not None and segment_range.last_position.digest == goal.digest:
-                    return _build_chain_backwards(start, segment_range.last_position, range_to, end), True
+                    return _build_segment_chain_from_end(
+                        start, segment_range.last_position, range_to, end
+                    ), True
                 stack.append(segment_range.last_position)
-                if end >= end_sort_key:
-                    best, end_sort_key = segment_range.last_position, end
-        return _build_chain_backwards(start, best, range_to, end_sort_key), False
+                if end >= end_position_sort_key:
+                    best, end_position_sort_key = segment_range.last_position, end
+        return _build_segment_chain_from_end(start, best, range_to, end_position_sort_key), False
 
-    def _ranges_starting_at(
+    def _segment_ranges_starting_at(
         self, position: Bookmark, goal: Bookmark | None
-    ) -> list[tuple[SegmentRange, PositionSortKey]]:
+    ) -> list[tuple[LogRangeInSegment, LogPositionSortKey]]:
         """Return the segment ranges that start at `position` and do not pass `goal`, ordered by end position."""
         limit = (goal.epoch, goal.sequence, True) if goal else None
-        ranges: list[tuple[SegmentRange, PositionSortKey]] = []
-        for name in self._segments_covering(position):
+        ranges: list[tuple[LogRangeInSegment, LogPositionSortKey]] = []
+        for name in self._segments_covering_position(position):
             if name.last_position.digest == position.digest or not self._segment_contains_position(
                 name, position
             ):
                 continue
             stops = [
-                (name.last_position, name.end_sort_key),
+                (name.last_position, name.end_position_sort_key),
                 *self._find_overlapping_segment_starts(name, position),
             ]
-            if goal and limit and name.end_sort_key >= limit and self._segment_contains_position(name, goal):
+            if (
+                goal
+                and limit
+                and name.end_position_sort_key >= limit
+                and self._segment_contains_position(name, goal)
+            ):
                 stops.append((goal, limit))
             ranges += [
-                (SegmentRange(name, position, one), end) for one, end in stops if not limit or end <= limit
+                (LogRangeInSegment(name, position, one), end)
+                for one, end in stops
+                if not limit or end <= limit
             ]
         return sorted(ranges, key=lambda one: one[1])
 
-    def _segments_covering(self, position: Bookmark) -> Iterable[SegmentName]:
+    def _segments_covering_position(self, position: Bookmark) -> Iterable[SegmentName]:
         """Yield the segments that start at or before `position` and end at or after it.
 
         There are normally at most two, unless segments overlap.
         """
         here = (position.epoch, position.sequence)
         at = bisect_right(self._segment_start_positions, here) - 1
-        while at >= 0 and self._running_max_end_positions[at] >= here:
-            if self._segment_names[at].end_sort_key[:2] >= here:
+        while at >= 0 and self._prefix_max_of_segment_ends[at] >= here:
+            if self._segment_names[at].end_position_sort_key[:2] >= here:
                 yield self._segment_names[at]
             at -= 1
 
     def _find_overlapping_segment_starts(
         self, name: SegmentName, position: Bookmark
-    ) -> Iterable[tuple[Bookmark, PositionSortKey]]:
+    ) -> Iterable[tuple[Bookmark, LogPositionSortKey]]:
         """Yield the positions after `position`, inside the segment `name`, at which other segments start."""
         first = bisect_left(self._segment_start_positions, (position.epoch, position.sequence))
-        end = bisect_right(self._segment_start_positions, name.end_sort_key[:2])
+        end = bisect_right(self._segment_start_positions, name.end_position_sort_key[:2])
         starts = {one.after_position.digest: one.after_position for one in self._segment_names[first:end]}
         for digest in (position.digest, name.after_position.digest, name.last_position.digest):
             starts.pop(digest, None)
@@ -170,24 +184,27 @@ class SegmentChainFinder:
         if not needs_index and position.digest in (name.after_position.digest, name.last_position.digest):
             return True
         try:
-            if name not in self._position_digests_by_segment:
+            if name not in self._log_digests_by_segment:
                 index = self._segment_index_reader(name)
-                if len(index.log_chunks) > _MAX_CACHED_POSITIONS_PER_SEGMENT:
+                if len(index.log_chunks) > _MAX_CACHED_DIGESTS_PER_SEGMENT:
                     return index.count_chunks_up_to(position) is not None
                 positions = (index.after_position, *(one.position for one in index.log_chunks))
-                self._position_digests_by_segment[name] = frozenset(one.digest for one in positions)
-            return position.digest in self._position_digests_by_segment[name]
+                self._log_digests_by_segment[name] = frozenset(one.digest for one in positions)
+            return position.digest in self._log_digests_by_segment[name]
         except Corrupt as error:
             self.corrupt_segments[name] = error.summary
             return False
 
 
-def _build_chain_backwards(
-    start: Bookmark, end: Bookmark, range_to: dict[bytes, SegmentRange | None], end_sort_key: PositionSortKey
+def _build_segment_chain_from_end(
+    start: Bookmark,
+    end: Bookmark,
+    range_to: dict[bytes, LogRangeInSegment | None],
+    end_position_sort_key: LogPositionSortKey,
 ) -> SegmentChain:
-    ranges: list[SegmentRange] = []
+    ranges: list[LogRangeInSegment] = []
     segment_range = range_to[end.digest]
     while segment_range is not None:
         ranges.append(segment_range)
         segment_range = range_to[segment_range.after_position.digest]
-    return SegmentChain(start, tuple(reversed(ranges)), end_sort_key)
+    return SegmentChain(start, tuple(reversed(ranges)), end_position_sort_key)

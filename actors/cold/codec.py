@@ -14,9 +14,9 @@ import msgspec
 import zstandard
 
 from raylite.policies.errors import Corrupt
-from raylite.policies.versions import check_stored_version
+from raylite.policies.versions import check_stored_format_version
 
-BodyT = TypeVar("BodyT")
+EnvelopeBodyT = TypeVar("EnvelopeBodyT")
 
 ENVELOPE_VERSION: Final = 1
 CHECKSUM_BYTES: Final = 16
@@ -58,8 +58,8 @@ def envelope_version(data: bytes) -> int:
 
 
 def decode_envelope(
-    magic: bytes, data: bytes, kind: type[BodyT], where: str, max_version: int = ENVELOPE_VERSION
-) -> tuple[BodyT, int]:
+    magic: bytes, data: bytes, kind: type[EnvelopeBodyT], where: str, max_version: int = ENVELOPE_VERSION
+) -> tuple[EnvelopeBodyT, int]:
     """Decode the envelope (checksummed header and body) at the start of `data`.
 
     Return its body and the envelope's size in bytes. Raises `Corrupt` for any corruption, and
@@ -73,16 +73,16 @@ def decode_envelope(
         != data[_ENVELOPE_HEADER_STRUCT.size : ENVELOPE_HEADER_BYTES]
     ):
         raise Corrupt("cold storage", where, "header checksum mismatch")
-    check_stored_version(f"cold storage object {where}", envelope_version(data), max_version)
+    check_stored_format_version(f"cold storage object {where}", envelope_version(data), max_version)
     try:
         return msgspec.msgpack.decode(body, type=kind), size
     except (ValueError, RecursionError) as error:
         raise Corrupt("cold storage", where, "the object's header has an invalid structure") from error
 
 
-def decode_object(
-    magic: bytes, data: bytes, kind: type[BodyT], where: str, max_version: int = ENVELOPE_VERSION
-) -> BodyT:
+def decode_single_envelope(
+    magic: bytes, data: bytes, kind: type[EnvelopeBodyT], where: str, max_version: int = ENVELOPE_VERSION
+) -> EnvelopeBodyT:
     """Decode a stored object that consists of exactly one checksummed envelope, and return the envelope's body."""
     body, size = decode_envelope(magic, data, kind, where, max_version)
     if size != len(data):

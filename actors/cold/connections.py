@@ -13,7 +13,7 @@ from raylite.actors.cold.store import Store
 from raylite.actors.platform.machine import boottime
 from raylite.policies.errors import Error
 
-OWNER_CHECK_CACHE_SECONDS: Final = 5.0
+STORE_OWNERSHIP_CHECK_TTL_SECONDS: Final = 5.0
 """How long a check of which system owns a store is cached, so that databases that start together check only once."""
 _MAX_CACHED_STORES: Final = 16
 """The maximum number of stores in the cache. A process normally uses only one."""
@@ -22,7 +22,9 @@ _store_cache_lock: Final = threading.Lock()
 _store_cache: Final[dict[tuple[str, str], tuple[Store, float]]] = {}
 
 
-def connect(address: str, system_id: str, max_age_seconds: float = OWNER_CHECK_CACHE_SECONDS) -> Store:
+def connect(
+    address: str, system_id: str, max_age_seconds: float = STORE_OWNERSHIP_CHECK_TTL_SECONDS
+) -> Store:
     """Return this process's cached `Store` for `address`, after checking that this system owns it. Blocks.
 
     A successful check that is younger than `max_age_seconds` is reused. A failed check is never cached, and

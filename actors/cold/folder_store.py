@@ -35,7 +35,7 @@ from raylite.policies.limits import COLD_TEMP_FILE_EXPIRY_SECONDS, OBJECT_STORE_
 
 ResultT = TypeVar("ResultT")
 
-PARTIAL_OBJECTS_FOLDER: Final = "tmp"
+TEMPORARY_FILES_FOLDER: Final = "tmp"
 _FSYNCED_FOLDER_CACHE_SIZE: Final = 4096
 """The maximum number of folders that a store remembers as fsynced. A forgotten folder is just fsynced again."""
 _MAX_OWNER_MARKER_BYTES: Final = 4096
@@ -44,7 +44,7 @@ _OBJECTS_PER_LIST_PAGE: Final = 1000
 """The number of objects that a listing of the store reads in one batch. Each batch has its own timeout."""
 
 
-class FsyncCalls:
+class Fsyncer:
     """The fsync calls of a `FolderStore`, which a test can replace to count or fail them.
 
     Each method raises `OSError` if the fsync fails.
@@ -69,7 +69,7 @@ class FolderStore(StoreWithTimeouts):
     """
 
     def __init__(
-        self, path: Path, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS, syncs: FsyncCalls | None = None
+        self, path: Path, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS, syncs: Fsyncer | None = None
     ) -> None:
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -77,7 +77,7 @@ class FolderStore(StoreWithTimeouts):
             raise translate_error(str(path), error) from error
         super().__init__(str(path), seconds)
         self._path = path
-        self._fsync_calls = syncs or FsyncCalls()
+        self._fsyncer = syncs or Fsyncer()
         self._lock = threading.Lock()
         self._fsynced_folders: set[Path] = set()
         self._owner_marker_content, self._owner_marker_path = b"", str(path / marker.FIRST_OWNER_MARKER_NAME)
@@ -92,7 +92,7 @@ class FolderStore(StoreWithTimeouts):
 
         Its bytes and the parent folders were fsynced before the object got its name.
         """
-        self._call_with_timeout(lambda: self._fsync_calls.fsync_folder((self._path / name).parent))
+        self._call_with_timeout(lambda: self._fsyncer.fsync_folder((self._path / name).parent))
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
@@ -171,18 +171,18 @@ class FolderStore(StoreWithTimeouts):
         self._owner_marker_content = found
 
     def _put(self, name: str, data: bytes) -> None:
-        target, temporary = self._object_path(name), self._path / PARTIAL_OBJECTS_FOLDER / token_hex(8)
+        target, temporary = self._object_path(name), self._path / TEMPORARY_FILES_FOLDER / token_hex(8)
         with contextlib.ExitStack() as undo:
             temporary.parent.mkdir(parents=True, exist_ok=True)
             with temporary.open("xb") as file:
                 undo.callback(_unlink_quietly, temporary)
                 file.write(data)
-            self._fsync_calls.fsync_file(temporary)
+            self._fsyncer.fsync_file(temporary)
             self._make_folder(target.parent)
             with contextlib.suppress(FileExistsError):
                 _create_hard_link(temporary, target)
                 undo.callback(_unlink_quietly, target)
-            self._fsync_calls.fsync_folder(target.parent)
+            self._fsyncer.fsync_folder(target.parent)
             undo.pop_all()
         _unlink_quietly(temporary)
 
@@ -192,7 +192,7 @@ class FolderStore(StoreWithTimeouts):
             return
         self._make_folder(folder.parent)
         folder.mkdir(exist_ok=True)
-        self._fsync_calls.fsync_folder(folder.parent)
+        self._fsyncer.fsync_folder(folder.parent)
         with self._lock:
             if len(self._fsynced_folders) >= _FSYNCED_FOLDER_CACHE_SIZE:
                 self._fsynced_folders.clear()
@@ -200,7 +200,7 @@ class FolderStore(StoreWithTimeouts):
 
     def _remove_stale_temporary_files(self) -> None:
         """Remove temporary files that are so old that their writer must have died."""
-        folder = self._path / PARTIAL_OBJECTS_FOLDER
+        folder = self._path / TEMPORARY_FILES_FOLDER
         if not folder.is_dir():
             return
         for path in folder.iterdir():

@@ -62,7 +62,7 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     plan = archive.plan_restore(goal)
     manifest = _build_fork_manifest(archive, plan, fork_id)
     pin = encode_envelope(_RETENTION_PIN_MAGIC, ForkRetentionPin(fork_id, str(goal)))
-    for owner in sorted(manifest.ancestor_database_ids):
+    for owner in sorted(manifest.fork_ancestor_database_ids):
         archive.store.put(names.fork_retention_pin_name(owner, fork_id), pin)
         # Without the pin, retention would delete objects that the fork needs.
         fetch_object(archive.store, names.fork_retention_pin_name(owner, fork_id))

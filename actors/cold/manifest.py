@@ -11,10 +11,10 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.codec import decode_object, encode_envelope
+from raylite.actors.cold.codec import decode_single_envelope, encode_envelope
 from raylite.actors.cold.names import (
     SNAPSHOT_CHUNK_DIGEST_BYTES,
-    PositionSortKey,
+    LogPositionSortKey,
     SegmentName,
     SnapshotChunkName,
     SnapshotName,
@@ -104,7 +104,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     """The parent's bookmark if this is a fork's first snapshot, for operators only."""
 
     @property
-    def end_sort_key(self) -> PositionSortKey:
+    def end_position_sort_key(self) -> LogPositionSortKey:
         """The sort key of the snapshot's log position."""
         return self.snapshot_state.bookmark.epoch, self.snapshot_state.bookmark.sequence, True
 
@@ -114,7 +114,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
         return sum(one.size_bytes for one in self.chunks)
 
     @property
-    def ancestor_log_bytes(self) -> int:
+    def fork_ancestor_log_bytes(self) -> int:
         """The stored size of the log segments that a fork's snapshot inherits from its ancestors."""
         return sum(one.size_bytes for one in self.ancestor_log_ranges)
 
@@ -125,7 +125,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
         return names.union(*(one.segment_names for one in self.ancestor_log_ranges))
 
     @property
-    def ancestor_database_ids(self) -> set[str]:
+    def fork_ancestor_database_ids(self) -> set[str]:
         """The ids of the other databases whose objects the snapshot needs."""
         owners = {one.database_id for one in self.chunks}
         owners.update(
@@ -169,7 +169,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
         try:
             _ = (
                 self.required_object_names,
-                self.ancestor_database_ids,
+                self.fork_ancestor_database_ids,
             )  # both raise for an invalid object name
         except ParameterError as error:
             raise Corrupt(
@@ -179,7 +179,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
 def read_manifest(store: Store, name: SnapshotName) -> Manifest:
     """Read and validate a manifest. Raise `Corrupt` if it is missing, corrupt or does not match its name."""
-    manifest = decode_object(MAGIC, fetch_object(store, str(name)), Manifest, str(name))
+    manifest = decode_single_envelope(MAGIC, fetch_object(store, str(name)), Manifest, str(name))
     manifest.validate(str(name))
     return manifest
 

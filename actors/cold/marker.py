@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.codec import decode_object, encode_envelope, envelope_version
+from raylite.actors.cold.codec import decode_single_envelope, encode_envelope, envelope_version
 from raylite.actors.cold.store import Store
 from raylite.policies.errors import ForeignDirectory, NotAllowed, StorageFull, Unreachable
 from raylite.policies.versions import DATA_FORMAT_VERSION
@@ -61,7 +61,7 @@ def take_over_store(store: Store, marker: OwnerMarker, predecessor: str) -> None
     The call is idempotent, and a system has at most one successor. Raises `ForeignDirectory` if a third
     system owns the store. See `check_store_owner` for a missing or unreadable owner marker.
     """
-    current = _require_current_marker(store)
+    current = _read_current_marker_or_raise(store)
     if current.marker.system_id == predecessor:
         store.put(current.next_marker_name, _encode_marker(marker))
     check_store_owner(store, marker.system_id)
@@ -76,7 +76,7 @@ def check_store_owner(store: Store, system_id: str) -> None:
         Corrupt: The owner marker is corrupt.
         UnsupportedVersion: The store has an unknown format.
     """
-    _require_store_owner(store, system_id)
+    _read_marker_and_check_owner(store, system_id)
 
 
 def check_owner_and_upgrade_format(store: Store, system_id: str) -> None:
@@ -85,7 +85,7 @@ def check_owner_and_upgrade_format(store: Store, system_id: str) -> None:
     Raises `Unreachable` if the store has no owner marker, `ForeignDirectory` if another system owns it, and `Corrupt`
     or `UnsupportedVersion` if the marker cannot be read.
     """
-    current = _require_store_owner(store, system_id)
+    current = _read_marker_and_check_owner(store, system_id)
     if current.format_version < DATA_FORMAT_VERSION:
         with suppress(NotAllowed, StorageFull):  # a store that takes no writes can still be read
             store.put(current.next_marker_name, _encode_marker(current.marker))
@@ -106,7 +106,7 @@ def read_store_owner(store: Store) -> OwnerMarker:
 
     Raise `Unreachable` if it has none. See `find_store_owner`.
     """
-    return _require_current_marker(store).marker
+    return _read_current_marker_or_raise(store).marker
 
 
 def _encode_marker(marker: OwnerMarker) -> bytes:
@@ -119,7 +119,7 @@ def _read_current_marker(store: Store) -> _CurrentOwnerMarker | None:
     data = store.read(name)
     if data is None:
         return None
-    marker = decode_object(
+    marker = decode_single_envelope(
         _OWNER_MARKER_MAGIC, data, OwnerMarker, f"{store.address}/{name}", DATA_FORMAT_VERSION
     )
     return _CurrentOwnerMarker(
@@ -127,7 +127,7 @@ def _read_current_marker(store: Store) -> _CurrentOwnerMarker | None:
     )
 
 
-def _require_current_marker(store: Store) -> _CurrentOwnerMarker:
+def _read_current_marker_or_raise(store: Store) -> _CurrentOwnerMarker:
     current = _read_current_marker(store)
     if current is None:
         raise Unreachable(
@@ -140,8 +140,8 @@ def _require_current_marker(store: Store) -> _CurrentOwnerMarker:
     return current
 
 
-def _require_store_owner(store: Store, system_id: str) -> _CurrentOwnerMarker:
-    current = _require_current_marker(store)
+def _read_marker_and_check_owner(store: Store, system_id: str) -> _CurrentOwnerMarker:
+    current = _read_current_marker_or_raise(store)
     if current.marker.system_id != system_id:
         raise ForeignDirectory(store.address, f"system {current.marker.system_id}", f"system {system_id}")
     return current

@@ -13,12 +13,12 @@ import msgspec
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
 
-PositionSortKey = tuple[int, int, bool]
+LogPositionSortKey = tuple[int, int, bool]
 """A sort key for log positions: the epoch, the sequence number, and whether the entry is complete at the position."""
 
 SNAPSHOT_CHUNK_DIGEST_BYTES: Final = 32
 DATABASES_FOLDER: Final = "databases"
-STORE_CLOCK_READINGS_FOLDER: Final = "times"
+RETENTION_TIMESTAMPS_FOLDER: Final = "times"
 _DATABASE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _UPLOAD_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
 _TIMESTAMP_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
@@ -81,17 +81,17 @@ def fork_id_of_retention_pin(pin: str) -> str:
     return pin.rpartition("/")[2]
 
 
-def store_clock_reading_name(seconds: float) -> str:
+def retention_timestamp_object_name(seconds: float) -> str:
     """Return the name of an empty object that records a reading of the store's clock, in seconds since 1970."""
-    return f"{STORE_CLOCK_READINGS_FOLDER}/{int(seconds):016x}"
+    return f"{RETENTION_TIMESTAMPS_FOLDER}/{int(seconds):016x}"
 
 
-def parse_store_clock_reading_name(name: str) -> float:
+def parse_retention_timestamp_name(name: str) -> float:
     """Return the reading of the store's clock that an object's name records. Raise `Corrupt` if the name is invalid."""
-    return float(_parse_time(name.rpartition("/")[2], name))
+    return float(_parse_hex_timestamp(name.rpartition("/")[2], name))
 
 
-def listing_start_key(position: Bookmark) -> str:
+def name_prefix_for_log_position(position: Bookmark) -> str:
     """Return the key after which to list a folder, to skip the segments or snapshots that end before a log entry.
 
     The key sorts just before the names of all objects that end at or after the position's entry.
@@ -118,7 +118,7 @@ class SegmentName(msgspec.Struct, frozen=True):
         return f"{folder}/{self.last_position}.{self.after_position}.{self.last_timestamp_us:016x}.{end}"
 
     @property
-    def end_sort_key(self) -> PositionSortKey:
+    def end_position_sort_key(self) -> LogPositionSortKey:
         """The sort key of the segment's last log position."""
         return self.last_position.epoch, self.last_position.sequence, self.ends_with_complete_entry
 
@@ -135,7 +135,11 @@ class SegmentName(msgspec.Struct, frozen=True):
                 "cold storage", name, "the log segment's name gives an empty or reversed range of log entries"
             )
         return cls(
-            database_id, after, last, _parse_time(parts[2], name), _IS_ENTRY_COMPLETE_BY_NAME_SUFFIX[parts[3]]
+            database_id,
+            after,
+            last,
+            _parse_hex_timestamp(parts[2], name),
+            _IS_ENTRY_COMPLETE_BY_NAME_SUFFIX[parts[3]],
         )
 
 
@@ -153,7 +157,7 @@ class SnapshotName(msgspec.Struct, frozen=True):
         return f"{snapshot_folder(self.database_id)}/{self.bookmark}.{self.time_us:016x}"
 
     @property
-    def end_sort_key(self) -> PositionSortKey:
+    def end_position_sort_key(self) -> LogPositionSortKey:
         """The sort key of the snapshot's log position."""
         return self.bookmark.epoch, self.bookmark.sequence, True
 
@@ -164,7 +168,7 @@ class SnapshotName(msgspec.Struct, frozen=True):
         parts = rest.split(".")
         if kind != "snapshots" or len(parts) != 2:
             raise Corrupt("cold storage", name, "the object has an invalid name for a snapshot")
-        return cls(database_id, _parse_bookmark(parts[0], name), _parse_time(parts[1], name))
+        return cls(database_id, _parse_bookmark(parts[0], name), _parse_hex_timestamp(parts[1], name))
 
 
 class SnapshotChunkName(msgspec.Struct, frozen=True):
@@ -202,7 +206,7 @@ def _parse_bookmark(text: str, name: str) -> Bookmark:
         raise Corrupt("cold storage", name, "the object's name contains a malformed bookmark") from error
 
 
-def _parse_time(text: str, name: str) -> int:
+def _parse_hex_timestamp(text: str, name: str) -> int:
     if _TIMESTAMP_PATTERN.fullmatch(text) is None:
         raise Corrupt("cold storage", name, f"invalid timestamp {text[:40]!r} in the object name")
     return int(text, 16)

@@ -31,9 +31,9 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
 from raylite.policies.limits import (
     COLD_TEMP_FILE_EXPIRY_SECONDS,
+    OBJECT_PUT_CONFLICT_MAX_ATTEMPTS,
+    OBJECT_PUT_CONFLICT_RETRY_SECONDS,
     OBJECT_STORE_TIMEOUT_SECONDS,
-    PUT_CONFLICT_MAX_ATTEMPTS,
-    PUT_CONFLICT_RETRY_SECONDS,
 )
 
 if TYPE_CHECKING:  # obstore defines these names only for type checkers
@@ -51,12 +51,12 @@ _STORE_CLOCK_PROBE_FOLDER: Final = "clock"
 _MAX_ERROR_MESSAGE_CHARACTERS: Final = 300
 _MAX_REQUEST_RETRIES: Final = 3
 _OBJECTS_PER_LIST_PAGE: Final = 1000
-_MAX_READ_OFFSET: Final = 1 << 62
+_READ_TO_END_OFFSET: Final = 1 << 62
 _OS_ERROR_PATTERN: Final = re.compile(r"\(os error (\d+)\)")
-_PROVIDER_ERROR_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
+_XML_ERROR_RESPONSE_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
 _NO_BUCKET_PATTERN: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
 _HTTP_PRECONDITION_FAILED_TEXT: Final = "412 Precondition Failed"
-_PUT_CONFLICT_BACKOFF: Final = Backoff(PUT_CONFLICT_RETRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS)
+_PUT_CONFLICT_BACKOFF: Final = Backoff(OBJECT_PUT_CONFLICT_RETRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS)
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _ACCESS_DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 _REQUEST_EXECUTOR: Final = DaemonExecutor(1024, "cold-storage")
@@ -122,7 +122,7 @@ class ObjectStore(StoreWithTimeouts):
         """Create an object unless it exists, with a conditional request that returns once the object is durable."""
 
         def create_with_retries() -> None:
-            for attempt in range(PUT_CONFLICT_MAX_ATTEMPTS):
+            for attempt in range(OBJECT_PUT_CONFLICT_MAX_ATTEMPTS):
                 if attempt:
                     machine.current_machine.sleep(
                         _PUT_CONFLICT_BACKOFF.delay_seconds(attempt - 1, machine.current_machine.random())
@@ -131,7 +131,7 @@ class ObjectStore(StoreWithTimeouts):
                     return
             reason = (
                 f"the object {name!r} was not stored, "
-                f"because {PUT_CONFLICT_MAX_ATTEMPTS} attempts conflicted with other requests"
+                f"because {OBJECT_PUT_CONFLICT_MAX_ATTEMPTS} attempts conflicted with other requests"
             )
             raise Unreachable(f"cold storage {self._address}", reason)
 
@@ -163,7 +163,7 @@ class ObjectStore(StoreWithTimeouts):
             try:
                 if size is None and not first:
                     return bytes(obstore.get(self._backend, name).bytes())
-                end = _MAX_READ_OFFSET if size is None else first + size
+                end = _READ_TO_END_OFFSET if size is None else first + size
                 return bytes(obstore.get_range(self._backend, name, start=first, end=end))
             except FileNotFoundError as error:
                 if _NO_BUCKET_PATTERN.search(str(error)):
@@ -211,7 +211,7 @@ class ObjectStore(StoreWithTimeouts):
 
 def translate_error(address: str, error: Exception) -> Error:
     """Convert an error of `obstore` or of the operating system into the matching raylite error."""
-    provider_error = _PROVIDER_ERROR_PATTERN.search(str(error))
+    provider_error = _XML_ERROR_RESPONSE_PATTERN.search(str(error))
     text = (
         f"{provider_error[1]}: {provider_error[2]}" if provider_error else _first_error_line(error, address)
     )
@@ -275,7 +275,7 @@ class TimeoutCallRunner:
     """
 
     def __init__(self, what: str, max_hanging: int = MAX_HUNG_OBJECT_STORE_CALLS) -> None:
-        self._target_description, self._max_hanging_calls = what, max_hanging
+        self._store_name_for_errors, self._max_hanging_calls = what, max_hanging
         self._lock = threading.Lock()
         self._hanging_call_count = 0
 
@@ -287,12 +287,12 @@ class TimeoutCallRunner:
         with self._lock:
             if self._hanging_call_count >= self._max_hanging_calls:
                 raise Unreachable(
-                    self._target_description,
+                    self._store_name_for_errors,
                     f"{self._hanging_call_count} earlier requests timed out and have still not returned",
                 )
         running = BackgroundCall(call, self._on_call_ended, _REQUEST_EXECUTOR.submit)
         if not running.done_event.wait(seconds) and self._abandon_call(running):
-            raise Unreachable(self._target_description, f"no response within {seconds:g} s")
+            raise Unreachable(self._store_name_for_errors, f"no response within {seconds:g} s")
         return running.result()
 
     def _abandon_call(self, running: BackgroundCall[ResultT]) -> bool:

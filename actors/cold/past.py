@@ -26,7 +26,7 @@ from raylite.policies.status import Verified
 
 _CACHED_FILE_SUFFIX: Final = ".database"
 _PARTIAL_FILE_SUFFIX: Final = ".making"
-_EVICTION_GRACE_SECONDS: Final = 60.0
+_MIN_IDLE_SECONDS_BEFORE_EVICTION: Final = 60.0
 """How long after its last request a cached file is kept even if the disk is full, so that the caller can open it."""
 
 
@@ -56,7 +56,7 @@ class TimeTravelFileCache:
                 self._restore_file(archive, goal, path)
             except StorageFull:
                 if not self._evict_files(
-                    path, 0, _EVICTION_GRACE_SECONDS
+                    path, 0, _MIN_IDLE_SECONDS_BEFORE_EVICTION
                 ):  # no other file could be evicted to free space
                     raise
                 self._restore_file(archive, goal, path)
@@ -143,7 +143,7 @@ def copy_live_database(snapshot: Snapshot, folder: Path) -> Path:
     return folder / "live"
 
 
-def verify(
+def compare_restore_with_live_file(
     archive: Archive, goal: Bookmark, live: Path, extensions: ExtensionFactories
 ) -> Verified | Corrupt:
     """Restore a database from cold storage as of the log entry `goal`, and compare it with `live`. Blocks.
@@ -174,7 +174,7 @@ def _compare_files(goal: Bookmark, live: Path, restored: Path, extensions: Exten
     digest = blake2b(digest_size=16)
     different: list[int] = []
     for number, (live_page, restored_page) in enumerate(
-        zip(_read_comparable_pages(live), _read_comparable_pages(restored), strict=False), 1
+        zip(_read_pages_with_masked_header(live), _read_pages_with_masked_header(restored), strict=False), 1
     ):
         digest.update(restored_page)
         if live_page != restored_page:
@@ -191,7 +191,7 @@ def _compare_files(goal: Bookmark, live: Path, restored: Path, extensions: Exten
     return Verified(str(goal), sizes[1] // PAGE_SIZE, digest.hexdigest(), tuple(problems))
 
 
-def _read_comparable_pages(path: Path) -> Iterator[bytes]:
+def _read_pages_with_masked_header(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         first = True
         while data := file.read(_COMPARE_BUFFER_BYTES):

@@ -19,9 +19,9 @@ _UPLOAD_EXECUTOR: Final = DaemonExecutor(16, "cold-upload")
 _RESTORE_EXECUTOR: Final = DaemonExecutor(8, "cold-restore")
 _TIME_TRAVEL_AND_FORK_EXECUTOR: Final = DaemonExecutor(8, "cold-read")
 _HISTORICAL_QUERY_EXECUTOR: Final = DaemonExecutor(16, "cold-query")
-_MAINTENANCE_EXECUTOR: Final = DaemonExecutor(4, "cold-maintenance")
-_TEST_RESTORE_SLOT_EXECUTOR: Final = DaemonExecutor(2, "cold-drill")
-_TEST_RESTORE_SLOT_TIMEOUT_SECONDS: Final = 3600.0
+_SNAPSHOT_AND_RETENTION_EXECUTOR: Final = DaemonExecutor(4, "cold-maintenance")
+_RESTORE_CHECK_LIMITER_EXECUTOR: Final = DaemonExecutor(2, "cold-drill")
+_MAX_RESTORE_CHECK_SLOT_SECONDS: Final = 3600.0
 """How long a test restore may hold its slot and delay other test restores. After that it continues without a slot."""
 
 
@@ -47,11 +47,11 @@ def create_historical_query_executor() -> ConcurrencyLimitedExecutor:
 
 def create_maintenance_executor() -> ConcurrencyLimitedExecutor:
     """Return an executor with a limited share of threads, for one database's snapshots and retention."""
-    return ConcurrencyLimitedExecutor(_MAINTENANCE_EXECUTOR)
+    return ConcurrencyLimitedExecutor(_SNAPSHOT_AND_RETENTION_EXECUTOR)
 
 
 @contextlib.asynccontextmanager
-async def acquire_test_restore_slot() -> AsyncGenerator[None]:
+async def acquire_restore_check_slot() -> AsyncGenerator[None]:
     """Hold one of the process's slots for test restores during an `async with` block, waiting until one is free.
 
     Each slot is a blocked thread of a small pool, so the limit applies across all event loops.
@@ -60,9 +60,9 @@ async def acquire_test_restore_slot() -> AsyncGenerator[None]:
 
     def hold() -> None:
         loop.call_soon_threadsafe(granted.set)
-        finished.wait(_TEST_RESTORE_SLOT_TIMEOUT_SECONDS)
+        finished.wait(_MAX_RESTORE_CHECK_SLOT_SECONDS)
 
-    holding = loop.run_in_executor(_TEST_RESTORE_SLOT_EXECUTOR, hold)
+    holding = loop.run_in_executor(_RESTORE_CHECK_LIMITER_EXECUTOR, hold)
     try:
         await granted.wait()
         yield

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import ArchiveWorker, RevocableArchiveAccess
+from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
 from raylite.actors.cold.catch_up import catch_up
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
@@ -31,13 +31,13 @@ async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
         directory = DatabaseDirectory.create_and_lock(path, 0)
         try:
             catch_up(
-                access.open_archive(), DatabaseFileGeneration.create_from_previous(directory, database_id)
+                access.open_archive(), DatabaseFileGeneration.take_over_previous_file(directory, database_id)
             )
         finally:
             directory.unlock()
 
     try:
-        await ArchiveWorker(access, pools.create_restore_executor()).run_in_thread(download)
+        await ArchiveJobRunner(access, pools.create_restore_executor()).run_in_thread(download)
     except asyncio.CancelledError:
         access.fence()
         raise

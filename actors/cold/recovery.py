@@ -25,7 +25,7 @@ from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log_index import LogBase
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
-from raylite.policies.limits import RECOVERY_EPOCH_JUMP
+from raylite.policies.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RecoveryPoint
 
@@ -132,12 +132,12 @@ def plan_recovery(archive: Archive) -> RecoveryPoint:
     epochs = [name.last_position.epoch for name, _ in listed] + [
         name.bookmark.epoch for name, _ in archive.list_snapshots()
     ]
-    epoch = max(epochs, default=0) + RECOVERY_EPOCH_JUMP
+    epoch = max(epochs, default=0) + EPOCHS_SKIPPED_ON_COLD_RECOVERY
     if archive_state is not None:
         archive_state.check_no_gap()
         newest = archive_state.newest_restore_point
         return RecoveryPoint(
-            str(newest.bookmark), newest.time_us, _read_epoch_starts(archive, archive_state), epoch
+            str(newest.bookmark), newest.time_us, _read_epoch_start_sequences(archive, archive_state), epoch
         )
     if listed:
         raise Corrupt(
@@ -157,10 +157,10 @@ def upload_epoch_start_entry(
     """
     after = Bookmark.parse(rebuilt.bookmark)
     if after == initial_bookmark(archive.database_id):
-        archive.upload_empty_snapshot(snapshot_upload)
+        archive.upload_empty_database_snapshot(snapshot_upload)
     entry = _build_epoch_start_entry(rebuilt)
-    assert isinstance(entry.data_source, bytes), "an entry without pages is one log chunk"
-    archive.upload_segment(after, [entry.data_source])
+    assert isinstance(entry.encoded_bytes_or_wal_chunk, bytes), "an entry without pages is one log chunk"
+    archive.upload_segment(after, [entry.encoded_bytes_or_wal_chunk])
 
 
 def log_start_after_recovery(rebuilt: RecoveryPoint, members: Members) -> LogBase:
@@ -178,7 +178,8 @@ def read_archived_history(archive: Archive) -> LogHistory | None:
         archive_state = archive.inspect()
         return (
             LogHistory(
-                archive_state.newest_restore_point.bookmark, _read_epoch_starts(archive, archive_state)
+                archive_state.newest_restore_point.bookmark,
+                _read_epoch_start_sequences(archive, archive_state),
             )
             if archive_state
             else None
@@ -194,7 +195,7 @@ def _build_epoch_start_entry(rebuilt: RecoveryPoint) -> NewlyWrittenChunk:
     )
 
 
-def _read_epoch_starts(archive: Archive, archive_state: ArchiveState) -> tuple[tuple[int, int], ...]:
+def _read_epoch_start_sequences(archive: Archive, archive_state: ArchiveState) -> tuple[tuple[int, int], ...]:
     """Return each epoch with the sequence number of its first entry, up to the newest archived entry."""
     found = list(archive_state.manifest.snapshot_state.epoch_starts)
     end = archive_state.newest_restore_point.bookmark.sequence

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from raylite.actors.cold.archive import Archive, RestorePlan
-from raylite.actors.cold.chain import SegmentRange
+from raylite.actors.cold.chain import LogRangeInSegment
 from raylite.actors.cold.manifest import AncestorLogRange, SnapshotState
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import BackgroundCall
@@ -25,7 +25,7 @@ from raylite.actors.core.chunk import (
     consecutive_page_runs,
     decode_header,
     decode_pages,
-    encoded_write_outcomes,
+    encoded_idempotency_records,
     parse_chunk_metadata,
 )
 from raylite.actors.core.idempotency import IdempotencyKeys
@@ -107,7 +107,7 @@ class _FileRestorer:
         self._applied_position = state.bookmark
         self._last_timestamp_us = state.time_us
         self._page_count = 0
-        self._epoch_starts = list(state.epoch_starts)
+        self._epoch_start_sequences = list(state.epoch_starts)
         self._members: Members | None = state.members
         self._idempotency_keys = IdempotencyKeys.decode(
             state.encoded_idempotency_keys, state.bookmark.sequence
@@ -116,7 +116,7 @@ class _FileRestorer:
     def run(self) -> SnapshotState:
         self._write_snapshot_chunks()
         for tail in self._plan.manifest.ancestor_log_ranges:
-            self._apply_ancestor_log_range(tail)
+            self._apply_fork_ancestor_log_range(tail)
         state = self._plan.manifest.snapshot_state
         if self._page_count != state.page_count:
             raise Corrupt(
@@ -128,12 +128,13 @@ class _FileRestorer:
         for where, chunks in self._read_log(self._plan.segment_chain.ranges):
             for encoded in chunks:
                 self._record_chunk_metadata(
-                    self._apply_log_chunk(encoded, where), encoded_write_outcomes(decode_header(encoded)[0])
+                    self._apply_log_chunk(encoded, where),
+                    encoded_idempotency_records(decode_header(encoded)[0]),
                 )
         self._check_restored_file()
         return SnapshotState(
             state.database_id, self._applied_position, self._last_timestamp_us, self._page_count,
-            PAGE_SIZE, tuple(self._epoch_starts),
+            PAGE_SIZE, tuple(self._epoch_start_sequences),
             self._members, self._idempotency_keys.encode(),
         )  # fmt: skip
 
@@ -145,9 +146,9 @@ class _FileRestorer:
             self._file_system.pwrite(self._fd, pages, self._page_count * PAGE_SIZE)
             self._page_count += len(pages) // PAGE_SIZE
 
-    def _apply_ancestor_log_range(self, tail: AncestorLogRange) -> None:
+    def _apply_fork_ancestor_log_range(self, tail: AncestorLogRange) -> None:
         self._applied_position = tail.after_position
-        for where, chunks in self._read_log(_ancestor_segment_ranges(tail)):
+        for where, chunks in self._read_log(_fork_ancestor_segment_ranges(tail)):
             for encoded in chunks:
                 self._apply_log_chunk(encoded, where)
         if self._applied_position.digest != tail.last_position.digest:
@@ -155,10 +156,10 @@ class _FileRestorer:
                 "cold storage", tail.segment_names[-1], f"log segment does not end at {tail.last_position}"
             )
 
-    def _read_log(self, ranges: Iterable[SegmentRange]) -> Iterator[tuple[str, list[bytes]]]:
+    def _read_log(self, ranges: Iterable[LogRangeInSegment]) -> Iterator[tuple[str, list[bytes]]]:
         store = self._archive.store
 
-        def read(segment_range: SegmentRange) -> tuple[str, list[bytes]]:
+        def read(segment_range: LogRangeInSegment) -> tuple[str, list[bytes]]:
             chunks = SegmentReader(store).read_log_chunks(
                 segment_range.segment, segment_range.after_position, segment_range.last_position
             )
@@ -187,10 +188,10 @@ class _FileRestorer:
 
         This is not called for the log chunks that a fork inherits from its ancestors.
         """
-        self._idempotency_keys.add_encoded_outcomes(chunk.position.sequence, outcomes)
+        self._idempotency_keys.add_encoded_write_results(chunk.position.sequence, outcomes)
         self._last_timestamp_us = chunk.unix_time_us
-        if not self._epoch_starts or self._epoch_starts[-1][0] != chunk.position.epoch:
-            record_epoch_start(self._epoch_starts, chunk.position)
+        if not self._epoch_start_sequences or self._epoch_start_sequences[-1][0] != chunk.position.epoch:
+            record_epoch_start(self._epoch_start_sequences, chunk.position)
         self._members = chunk.new_members or self._members
 
     def _check_restored_file(self) -> None:
@@ -212,12 +213,12 @@ class _FileRestorer:
             )
 
 
-def _ancestor_segment_ranges(tail: AncestorLogRange) -> Iterator[SegmentRange]:
+def _fork_ancestor_segment_ranges(tail: AncestorLogRange) -> Iterator[LogRangeInSegment]:
     position = tail.after_position
     for text in tail.segment_names:
         name = SegmentName.parse(text)
         last = tail.last_position if text == tail.segment_names[-1] else name.last_position
-        yield SegmentRange(name, position, last)
+        yield LogRangeInSegment(name, position, last)
         position = last
 
 

@@ -21,7 +21,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.chain import SegmentChainFinder
 from raylite.actors.cold.manifest import Manifest, read_manifest
-from raylite.actors.cold.names import PositionSortKey, SegmentName, SnapshotName
+from raylite.actors.cold.names import LogPositionSortKey, SegmentName, SnapshotName
 from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.policies.errors import Corrupt, ParameterError
@@ -73,12 +73,12 @@ class RetentionPass:
             )
         self._archive, self._clock, self._retention_seconds = archive, clock, seconds
         self._store = archive.store
-        self.verified_snapshot_name = checked
+        self.last_verified_snapshot_name = checked
 
     def delete_expired_history(self) -> RetentionResult:
         """Delete the snapshots and log segments that are older than the retention period and no longer needed.
 
-        See `update_retention_reference_time` for how their age is measured.
+        See `advance_lagging_retention_clock` for how their age is measured.
 
         After an interruption, all retained history can be restored, and the next pass continues. Raises the
         store's errors.
@@ -90,7 +90,7 @@ class RetentionPass:
                 failure_reason=f"the clock of cold storage {self._store.address} differs from this node's clock by "
                 f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"
             )
-        trusted = update_retention_reference_time(self._store, now)
+        trusted = advance_lagging_retention_clock(self._store, now)
         if trusted is None:
             return RetentionResult()
         now = trusted
@@ -103,11 +103,11 @@ class RetentionPass:
             )
             if (
                 base is not None
-                and base.snapshot_state.name != self.verified_snapshot_name
+                and base.snapshot_state.name != self.last_verified_snapshot_name
                 and self._has_objects_before_snapshot(base)
             ):
                 verify_snapshot_objects(self._archive, base)
-                self.verified_snapshot_name = base.snapshot_state.name
+                self.last_verified_snapshot_name = base.snapshot_state.name
         except Corrupt as error:
             return RetentionResult(failure_reason=error.summary, corrupt_object_names=(error.where,))
         if archive_state is not None and archive_state.problems:
@@ -133,20 +133,27 @@ class RetentionPass:
         If so, `base` must be verified before they are deleted.
         """
         return any(
-            _is_before_position(name, base.end_sort_key) for name, _ in self._archive.list_snapshots()
-        ) or any(_is_before_position(name, base.end_sort_key) for name, _ in self._archive.list_segments())
+            _is_object_before_log_position(name, base.end_position_sort_key)
+            for name, _ in self._archive.list_snapshots()
+        ) or any(
+            _is_object_before_log_position(name, base.end_position_sort_key)
+            for name, _ in self._archive.list_segments()
+        )
 
     def _delete_expired_objects(self, base: Manifest | None, now: float) -> RetentionResult:
         horizon = now - self._retention_seconds
         snapshots = 0
         if base is not None:
             for name, one in self._archive.list_snapshots():
-                if _is_before_position(name, base.end_sort_key) and one.modified_at <= horizon:
+                if (
+                    _is_object_before_log_position(name, base.end_position_sort_key)
+                    and one.modified_at <= horizon
+                ):
                     self._store.delete(one.name)
                     snapshots += 1
         kept_from = str(base.snapshot_state.name) if base else ""
         try:
-            needed = find_needed_objects(self._store, self._archive.database_id, now)
+            needed = find_objects_needed_by_snapshots(self._store, self._archive.database_id, now)
         except Corrupt as error:
             return RetentionResult(
                 snapshots,
@@ -173,10 +180,15 @@ class RetentionPass:
         """
         if base is None:
             return []
-        floor = min(base.end_sort_key, *(name.end_sort_key for name, _ in self._archive.list_snapshots()))
+        floor = min(
+            base.end_position_sort_key,
+            *(name.end_position_sort_key for name, _ in self._archive.list_snapshots()),
+        )
         listed = self._archive.list_segments()
         return [
-            one for name, one in listed if _is_before_position(name, floor) and one.modified_at <= horizon
+            one
+            for name, one in listed
+            if _is_object_before_log_position(name, floor) and one.modified_at <= horizon
         ]
 
     def _snapshot_chunks_past_grace_period(self, now: float) -> list[ObjectInfo]:
@@ -184,7 +196,7 @@ class RetentionPass:
         return [one for one in listed if one.modified_at <= now - UNREFERENCED_OBJECT_GRACE_SECONDS]
 
 
-def update_retention_reference_time(store: Store, now: float) -> float | None:
+def advance_lagging_retention_clock(store: Store, now: float) -> float | None:
     """Return the time from which retention measures ages: a reading of the store's clock at least a day old.
 
     This also records a new reading once a day. Returns None if no reading is old enough.
@@ -194,8 +206,8 @@ def update_retention_reference_time(store: Store, now: float) -> float | None:
     """
     found: list[tuple[float, str]] = []
     has_recent_record = False
-    for one in store.list(names.STORE_CLOCK_READINGS_FOLDER):
-        recorded = names.parse_store_clock_reading_name(one.name)
+    for one in store.list(names.RETENTION_TIMESTAMPS_FOLDER):
+        recorded = names.parse_retention_timestamp_name(one.name)
         if recorded > now + 1:  # recorded by a clock that was ahead and has been corrected
             store.delete(one.name)
         elif one.modified_at > now - UNREFERENCED_OBJECT_GRACE_SECONDS:
@@ -203,7 +215,7 @@ def update_retention_reference_time(store: Store, now: float) -> float | None:
         else:
             found.append((recorded, one.name))
     if not has_recent_record:
-        store.put(names.store_clock_reading_name(now), b"")
+        store.put(names.retention_timestamp_object_name(now), b"")
     for _, name in sorted(found)[:-1]:
         store.delete(name)
     return max(found)[0] if found else None
@@ -221,16 +233,18 @@ def verify_snapshot_objects(archive: Archive, manifest: Manifest) -> None:
             archive.segment_reader.verify(SegmentName.parse(name))
 
 
-def _is_before_position(name: SnapshotName | SegmentName, end_sort_key: PositionSortKey) -> bool:
-    """Return whether a segment ends at or before `end_sort_key`, or a snapshot is strictly before it."""
+def _is_object_before_log_position(
+    name: SnapshotName | SegmentName, end_position_sort_key: LogPositionSortKey
+) -> bool:
+    """Return whether a segment ends at or before `end_position_sort_key`, or a snapshot is strictly before it."""
     return (
-        name.end_sort_key < end_sort_key
+        name.end_position_sort_key < end_position_sort_key
         if isinstance(name, SnapshotName)
-        else name.end_sort_key <= end_sort_key
+        else name.end_position_sort_key <= end_position_sort_key
     )
 
 
-def find_needed_objects(store: Store, database_id: str, now: float) -> set[str] | None:
+def find_objects_needed_by_snapshots(store: Store, database_id: str, now: float) -> set[str] | None:
     """Return the names of all objects that the snapshot manifests of a database or of its forks list.
 
     Returns None if that is unknown because a fork is being created. Also deletes each old
@@ -279,13 +293,13 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
     archive = Archive(store, database_id)
     owners: set[str] = set()
     for name, _ in archive.list_snapshots():
-        owners |= _read_ancestor_ids(store, name)
+        owners |= _read_fork_ancestor_ids(store, name)
     for name, _ in archive.list_snapshots():
         store.delete(str(name))
     # After an interruption here, the ancestors' own retention deletes the leftover pins.
     for owner in sorted(owners):
         store.delete(names.fork_retention_pin_name(owner, database_id))
-    needed = find_needed_objects(store, database_id, now)
+    needed = find_objects_needed_by_snapshots(store, database_id, now)
     if needed is None:
         return False
     kept = needed.union(one.name for one in list_fork_retention_pins(store, database_id))
@@ -313,12 +327,12 @@ def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set
     return found
 
 
-def _read_ancestor_ids(store: Store, name: SnapshotName) -> set[str]:
+def _read_fork_ancestor_ids(store: Store, name: SnapshotName) -> set[str]:
     """Return the other databases whose objects a manifest lists.
 
     An unreadable manifest gives an empty set, so that it can still be deleted.
     """
     try:
-        return read_manifest(store, name).ancestor_database_ids
+        return read_manifest(store, name).fork_ancestor_database_ids
     except Corrupt:
         return set()

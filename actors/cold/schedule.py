@@ -6,9 +6,9 @@ from typing import Final
 
 from raylite.actors.platform import machine
 
-_MAX_START_JITTER_SECONDS: Final = 30.0
+_MAX_OVERDUE_WORK_JITTER_SECONDS: Final = 30.0
 """The range of the random delay before overdue background work, so that databases that open together spread it out."""
-_MIN_START_DELAY_SECONDS: Final = 0.25
+_MIN_OVERDUE_WORK_DELAY_SECONDS: Final = 0.25
 """The minimum delay before overdue background work, which lets the query that woke the database run first."""
 
 
@@ -20,6 +20,7 @@ def start_delay_for_overdue_work(overdue_seconds: float, period_seconds: float) 
     """
     slack = max(0.0, 1.0 - overdue_seconds / period_seconds)
     return min(
-        _MIN_START_DELAY_SECONDS + _MAX_START_JITTER_SECONDS * slack * machine.current_machine.random(),
+        _MIN_OVERDUE_WORK_DELAY_SECONDS
+        + _MAX_OVERDUE_WORK_JITTER_SECONDS * slack * machine.current_machine.random(),
         0.1 * period_seconds,
     )

@@ -24,7 +24,7 @@ from raylite.actors.cold.codec import (
 )
 from raylite.actors.cold.names import SegmentName, is_valid_database_id
 from raylite.actors.core.chunk import check_version, decode_header, parse_chunk_metadata
-from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_ID_BYTES, Bookmark, initial_bookmark
+from raylite.policies.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import COLD_COMPRESSION_BLOCK_BYTES, MAX_COLD_OBJECT_BYTES
 
@@ -106,7 +106,7 @@ class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
                 where,
                 "the log segment's index does not list a contiguous range of log entries",
             )
-        if not _has_valid_layout(self):
+        if not _has_valid_offsets_and_sizes(self):
             raise Corrupt("cold storage", where, "the log segment's index has invalid offsets or sizes")
 
 
@@ -226,7 +226,7 @@ def _has_consecutive_chunks(index: SegmentIndex) -> bool:
     positions = [index.after_position, *(one.position for one in index.log_chunks)]
     history = initial_bookmark(index.database_id).history
     is_well_formed = all(
-        one.history == history and len(one.history) == HISTORY_ID_BYTES and len(one.digest) == DIGEST_BYTES
+        one.history == history and len(one.history) == DATABASE_ID_HASH_BYTES and len(one.digest) == LOG_DIGEST_BYTES
         and 0 <= one.epoch < 1 << 32 and 0 <= one.sequence < 1 << 64
         for one in positions
     )  # fmt: skip
@@ -238,7 +238,7 @@ def _has_consecutive_chunks(index: SegmentIndex) -> bool:
     return is_well_formed and ascending and all(old <= new for old, new in pairwise([0, *times]))
 
 
-def _has_valid_layout(index: SegmentIndex) -> bool:
+def _has_valid_offsets_and_sizes(index: SegmentIndex) -> bool:
     """Return whether the index's blocks are adjacent, and its log chunks fill them exactly."""
     offset = 0
     for one in index.blocks:

@@ -14,7 +14,7 @@ from raylite.actors.cold.store import Store, fetch_object, fetch_range
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
 
-_SEGMENT_PREFIX_READ_BYTES: Final = 64 << 10
+_INITIAL_SEGMENT_READ_BYTES: Final = 64 << 10
 _MAX_CACHED_SEGMENTS: Final = 16
 
 
@@ -23,7 +23,7 @@ class _CachedSegment(msgspec.Struct, frozen=True):
 
     index: SegmentIndex
     first_block_offset: int
-    segment_prefix_bytes: bytes
+    leading_segment_data: bytes
 
 
 class SegmentReader:
@@ -59,7 +59,7 @@ class SegmentReader:
             return
         blocks = index.blocks[index.log_chunks[first].block_index : index.log_chunks[end - 1].block_index + 1]
         base, stop = blocks[0].offset, blocks[-1].offset + blocks[-1].compressed_bytes
-        data = cached.segment_prefix_bytes[
+        data = cached.leading_segment_data[
             cached.first_block_offset + base : cached.first_block_offset + stop
         ]
         if len(data) < stop - base:
@@ -80,18 +80,18 @@ class SegmentReader:
     def _get_cached_segment(self, name: SegmentName) -> _CachedSegment:
         cached = self._cache.get(name)
         if cached is None:
-            cached = self._fetch_segment_start(name)
+            cached = self._fetch_index_and_leading_data(name)
             if len(self._cache) >= _MAX_CACHED_SEGMENTS:
                 del self._cache[next(iter(self._cache))]
             self._cache[name] = cached
         return cached
 
-    def _fetch_segment_start(self, name: SegmentName) -> _CachedSegment:
-        head = self._store.read(str(name), 0, _SEGMENT_PREFIX_READ_BYTES)
+    def _fetch_index_and_leading_data(self, name: SegmentName) -> _CachedSegment:
+        head = self._store.read(str(name), 0, _INITIAL_SEGMENT_READ_BYTES)
         if head is None:
             raise Corrupt("cold storage", str(name), "object is missing")
         size = envelope_size(MAGIC, head, str(name))
-        if size > len(head) >= _SEGMENT_PREFIX_READ_BYTES:
+        if size > len(head) >= _INITIAL_SEGMENT_READ_BYTES:
             head += fetch_range(self._store, str(name), len(head), size - len(head))
         index, first = decode_index(head, str(name))
         _check_index_matches_name(index, name)

@@ -20,7 +20,7 @@ from raylite.actors.cold.codec import CHECKSUM_BYTES, checksum, compress, decomp
 from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, SnapshotState, write_manifest
 from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName
 from raylite.actors.cold.store import Store, fetch_range
-from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.limits import (
@@ -63,7 +63,7 @@ class EmptyDatabasePageSource(msgspec.Struct, frozen=True):
 
     def read_pages(self, first: int, count: int) -> bytes:
         """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
-        return EMPTY_DATABASE[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
+        return EMPTY_DATABASE_FILE_CONTENT[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
 
 class SnapshotUpload(msgspec.Struct, frozen=True):

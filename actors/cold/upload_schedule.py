@@ -15,14 +15,14 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Overloaded
 from raylite.policies.limits import (
-    COLD_LONGEST_RETRY_SECONDS,
-    COLD_RETRY_SECONDS,
     COLD_SEGMENT_BYTES,
     COLD_SEGMENT_SECONDS,
+    COLD_STORAGE_FIRST_RETRY_SECONDS,
+    COLD_STORAGE_MAX_RETRY_SECONDS,
     COLD_WAITING_BYTES,
 )
 
-_UPLOAD_BACKOFF: Final = Backoff(COLD_RETRY_SECONDS, COLD_LONGEST_RETRY_SECONDS)
+_UPLOAD_BACKOFF: Final = Backoff(COLD_STORAGE_FIRST_RETRY_SECONDS, COLD_STORAGE_MAX_RETRY_SECONDS)
 
 
 class UploadState(msgspec.Struct, frozen=True):
@@ -63,13 +63,13 @@ class UploadSchedule:
     def __init__(self, waiting_limit: int = COLD_WAITING_BYTES) -> None:
         self.archived_position: Bookmark | None = None
         self.pending_upload_bytes = 0
-        self._archived_log_end: Bookmark | None = None
+        self._last_archived_chunk_position: Bookmark | None = None
         self._max_pending_upload_bytes = waiting_limit
         self._upload_pending_since: float | None = None
         self._is_attempt_running = False
-        self._bytes_committed_since_attempt = 0
-        self._first_commit_since_attempt_at: float | None = None
-        self._urgent_upload_position: Bookmark | None = None
+        self._bytes_committed_after_upload_began = 0
+        self._first_commit_after_upload_began_at: float | None = None
+        self._flush_target_position: Bookmark | None = None
         self._failure_count = 0
         self._retry_at = 0.0
         self._failure_reason = ""
@@ -78,9 +78,11 @@ class UploadSchedule:
     def on_bytes_committed(self, size: int, now: float) -> None:
         """Record that another `size` bytes of log chunks are committed."""
         self.pending_upload_bytes += size
-        self._bytes_committed_since_attempt += size
-        self._first_commit_since_attempt_at = (
-            now if self._first_commit_since_attempt_at is None else self._first_commit_since_attempt_at
+        self._bytes_committed_after_upload_began += size
+        self._first_commit_after_upload_began_at = (
+            now
+            if self._first_commit_after_upload_began_at is None
+            else self._first_commit_after_upload_began_at
         )
         self._upload_pending_since = now if self._upload_pending_since is None else self._upload_pending_since
 
@@ -90,7 +92,7 @@ class UploadSchedule:
         A fork or a shutdown needs this, for example.
         """
         if not self.is_archived(position):
-            self._urgent_upload_position = position
+            self._flush_target_position = position
 
     def defer_archive_inspection(self, until: float) -> None:
         """Postpone the check of where the archived log ends to the time `until`, unless an upload becomes urgent."""
@@ -100,7 +102,7 @@ class UploadSchedule:
         """Return the time at which the next upload or inspection is due, or None if nothing is scheduled."""
         if self._is_attempt_running:
             return None
-        if self._urgent_upload_position or self.pending_upload_bytes >= COLD_SEGMENT_BYTES:
+        if self._flush_target_position or self.pending_upload_bytes >= COLD_SEGMENT_BYTES:
             return self._retry_at
         if self.archived_position is None:
             return max(self._retry_at, self._inspection_deferred_until)
@@ -117,11 +119,13 @@ class UploadSchedule:
         if due is None or due > now:
             return None
         self._is_attempt_running = True
-        self._bytes_committed_since_attempt, self._first_commit_since_attempt_at = 0, None
-        if self._archived_log_end is None:
+        self._bytes_committed_after_upload_began, self._first_commit_after_upload_began_at = 0, None
+        if self._last_archived_chunk_position is None:
             return InspectArchiveAction()
         # after a failure, a smaller segment may upload in time
-        return UploadSegmentAction(self._archived_log_end, COLD_SEGMENT_BYTES >> min(self._failure_count, 2))
+        return UploadSegmentAction(
+            self._last_archived_chunk_position, COLD_SEGMENT_BYTES >> min(self._failure_count, 2)
+        )
 
     def on_archive_inspected(self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
         """Record that the log is archived up to the complete entry `archived`, and up to `end` within the next entry.
@@ -131,7 +135,7 @@ class UploadSchedule:
         upload.
         """
         self._is_attempt_running, self._retry_at = False, 0.0
-        self.archived_position, self._archived_log_end = archived, end
+        self.archived_position, self._last_archived_chunk_position = archived, end
         self.pending_upload_bytes = max(self.pending_upload_bytes, waiting_bytes)
         if not self.pending_upload_bytes:
             self._record_success()
@@ -147,16 +151,16 @@ class UploadSchedule:
         that was committed when the attempt began.
         """
         self._record_success()
-        self._archived_log_end, self.archived_position = end, complete or self.archived_position
+        self._last_archived_chunk_position, self.archived_position = end, complete or self.archived_position
         if drained:
             self.pending_upload_bytes, self._upload_pending_since = (
-                self._bytes_committed_since_attempt,
-                self._first_commit_since_attempt_at,
+                self._bytes_committed_after_upload_began,
+                self._first_commit_after_upload_began_at,
             )
         else:
             self.pending_upload_bytes = max(0, self.pending_upload_bytes - size)
-        if self._urgent_upload_position and (self.is_archived(self._urgent_upload_position) or not size):
-            self._urgent_upload_position = None
+        if self._flush_target_position and (self.is_archived(self._flush_target_position) or not size):
+            self._flush_target_position = None
 
     def on_attempt_failed(self, reason: str, now: float, jitter: float) -> None:
         """Record a failed upload or inspection, and back off. `jitter` is a random number from 0 to 1."""
@@ -165,11 +169,11 @@ class UploadSchedule:
         self._failure_count += 1
         self._failure_reason = reason
         # A failed attempt may have uploaded something, so the next attempt inspects the archive first.
-        self._archived_log_end = None
+        self._last_archived_chunk_position = None
 
     def force_archive_inspection(self) -> None:
         """Make the uploader find out where the archived log ends before its next upload, and cancel the backoff."""
-        self._archived_log_end, self._retry_at = None, 0.0
+        self._last_archived_chunk_position, self._retry_at = None, 0.0
 
     @property
     def backpressure_error(self) -> Overloaded | None:

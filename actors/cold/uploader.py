@@ -27,7 +27,7 @@ from raylite.policies.errors import Corrupt, Error, Unreachable
 from raylite.policies.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
 
 ResultT = TypeVar("ResultT")
-_FAILURE_MESSAGE_PREFIX = "uploads to cold storage are failing: "
+_UPLOAD_FAILURE_MESSAGE_PREFIX = "uploads to cold storage are failing: "
 _ARCHIVE_INSPECTION_TTL_SECONDS = 1.0
 """How long an inspection of the archive stays valid. An upload within this time does not list the archive."""
 
@@ -93,10 +93,10 @@ class Uploader:
     It calls `on_archived` with the newest archived entry as the uploads progress, in log order.
 
     Attributes:
-        missing_log_entries_event: Set once `source` has lacked the next entries to upload several times in
+        source_log_gap_event: Set once `source` has lacked the next entries to upload several times in
             a row. One failure is not enough, because the followers with them may be briefly unreachable.
         conflicting_archived_position: The archive's newest entry, if it is not in the source's history. See
-            `may_change_archive`.
+            `archive_matches_own_log`.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class Uploader:
         environment: UploadEnvironment,
         on_archived: Callable[[Bookmark], None],
     ) -> None:
-        self.schedule, self.missing_log_entries_event = UploadSchedule(), asyncio.Event()
+        self.schedule, self.source_log_gap_event = UploadSchedule(), asyncio.Event()
         self._archive, self._committed_log, self._environment, self._on_archived = (
             archive,
             source,
@@ -117,7 +117,7 @@ class Uploader:
         self.archive_watcher: ArchiveWatcher | None = None
         self._archive_inspected_at = -math.inf
         self._wake_event = asyncio.Event()
-        self._attempt_ended_event = asyncio.Event()
+        self._upload_attempt_ended_event = asyncio.Event()
         self._last_archived_timestamp_us = self._consecutive_log_read_failures = 0
 
     def on_bytes_committed(self, size: int) -> None:
@@ -145,7 +145,7 @@ class Uploader:
         )
         return msgspec.structs.replace(state, failure_reason=problem)
 
-    async def may_change_archive(self, archive_state: ArchiveState | None) -> bool:
+    async def archive_matches_own_log(self, archive_state: ArchiveState | None) -> bool:
         """Return whether this primary may add to the archive or delete from it. Call this before doing either.
 
         It may not if the archive's newest entry is missing from this primary's log. That entry is then recorded
@@ -174,7 +174,7 @@ class Uploader:
         """
         while True:
             self._wake_event.clear()
-            await self.run_due_attempt()
+            await self.attempt_upload_if_due()
             at = self.schedule.next_attempt_at()
             seconds = None if at is None else max(0.0, at - self._environment.now())
             await _wait_for_event(self._wake_event, seconds)
@@ -192,7 +192,7 @@ class Uploader:
                 what = f"cold storage {self._archive.store.address}"
                 cause = (
                     self.state()
-                    .failure_reason.removeprefix(_FAILURE_MESSAGE_PREFIX)
+                    .failure_reason.removeprefix(_UPLOAD_FAILURE_MESSAGE_PREFIX)
                     .removeprefix(f"{what}: ")
                 )
                 problem = "the latest writes have not been uploaded yet" + (f" ({cause})" if cause else "")
@@ -204,10 +204,10 @@ class Uploader:
                 raise Unreachable(what, problem, advice)
             self.schedule.expedite_upload(position)
             self._wake_event.set()
-            self._attempt_ended_event.clear()
-            await _wait_for_event(self._attempt_ended_event, left)
+            self._upload_attempt_ended_event.clear()
+            await _wait_for_event(self._upload_attempt_ended_event, left)
 
-    async def run_due_attempt(self) -> None:
+    async def attempt_upload_if_due(self) -> None:
         """Upload one log segment, or find out where the archived log ends, if the schedule says that either is due."""
         action = self.schedule.begin_attempt(self._environment.now())
         if action is None:
@@ -221,7 +221,7 @@ class Uploader:
                     problem, self._environment.now(), self._environment.random_fraction()
                 )
             self._archive.segment_reader.clear_cache()  # an idle database must not keep segments in memory
-            self._attempt_ended_event.set()
+            self._upload_attempt_ended_event.set()
 
     async def _inspect_archive_or_upload_segment(
         self, action: InspectArchiveAction | UploadSegmentAction
@@ -243,7 +243,7 @@ class Uploader:
                 )
             ):
                 archive_state = await self._environment.run_in_thread(self._archive.inspect)
-                if not await self.may_change_archive(archive_state):
+                if not await self.archive_matches_own_log(archive_state):
                     return self.state().failure_reason
                 if isinstance(action, InspectArchiveAction):
                     await self._record_archive_inspection(archive_state)
@@ -253,14 +253,14 @@ class Uploader:
                 self.archive_watcher.on_segment_added()
         except Error as error:
             is_unarchived = self.schedule.archived_position is None
-            return f"{_FAILURE_MESSAGE_PREFIX}{describe_error_for_status(error) if is_unarchived else error.summary}"
+            return f"{_UPLOAD_FAILURE_MESSAGE_PREFIX}{describe_error_for_status(error) if is_unarchived else error.summary}"
         return ""
 
     def _has_other_uploader(self, end: Bookmark) -> bool:
         """Return whether another uploader added a segment that reaches `end`, where our last upload ended."""
-        end_sort_key = (end.epoch, end.sequence, True)
+        end_position_sort_key = (end.epoch, end.sequence, True)
         return any(
-            name.end_sort_key >= end_sort_key and name.last_position != end
+            name.end_position_sort_key >= end_position_sort_key and name.last_position != end
             for name, _ in self._archive.list_segments(end)
         )
 
@@ -288,7 +288,7 @@ class Uploader:
             return archive_state.newest_restore_point.bookmark, archive_state.segment_chain.end_position
         # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.
         snapshot_upload = SnapshotUpload(self._environment.new_upload_id(), self._environment.now)
-        start = self._archive.upload_empty_snapshot(snapshot_upload).snapshot_state.bookmark
+        start = self._archive.upload_empty_database_snapshot(snapshot_upload).snapshot_state.bookmark
         return start, start
 
     async def _upload_segment(self, action: UploadSegmentAction) -> None:
@@ -304,7 +304,7 @@ class Uploader:
         except Corrupt:
             self._consecutive_log_read_failures += 1
             if self._consecutive_log_read_failures >= MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP:
-                self.missing_log_entries_event.set()
+                self.source_log_gap_event.set()
             raise
         self._consecutive_log_read_failures = 0
         if not found:
@@ -344,7 +344,7 @@ class Uploader:
                 return chunks, True
             chunks += more
             size += sum(map(len, more))
-            position = await self._environment.run_in_thread(partial(_last_position, position, more))
+            position = await self._environment.run_in_thread(partial(_last_chunk_position, position, more))
             if position == end or position.sequence > end.sequence:
                 return chunks, True
         return chunks, False
@@ -366,7 +366,7 @@ def chunks_before_clock_regression(chunks: list[bytes], last_us: int) -> list[by
     return chunks
 
 
-def _last_position(after: Bookmark, chunks: list[bytes]) -> Bookmark:
+def _last_chunk_position(after: Bookmark, chunks: list[bytes]) -> Bookmark:
     return parse_chunks_metadata(after, chunks)[-1].position
 
 

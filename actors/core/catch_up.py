@@ -20,7 +20,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member
 
 
-class FetchChunks(msgspec.Struct, frozen=True):
+class FetchChunksFromFollower(msgspec.Struct, frozen=True):
     """An effect: read the log chunks after `after_position` from `source_follower`, for a lagging peer.
 
     Pass the reply and `peer_id` to `Leader.on_fetch_reply`.
@@ -31,7 +31,7 @@ class FetchChunks(msgspec.Struct, frozen=True):
     after_position: Bookmark
 
 
-class ForwardChunks(msgspec.Struct, frozen=True):
+class ForwardChunksToLaggingPeer(msgspec.Struct, frozen=True):
     """An effect: send a lagging peer an `Append` with the log chunks that were fetched from another follower."""
 
     peer_id: str
@@ -69,7 +69,9 @@ class PeerCatchUp:
         self._chunk_window, self._peers = window, peers
         self._commit_index, self._append_sender = commit_index, sender
 
-    def start_fetching_chunks(self, peer: PeerProgress, after: Bookmark, now: float) -> list[FetchChunks]:
+    def start_fetching_chunks(
+        self, peer: PeerProgress, after: Bookmark, now: float
+    ) -> list[FetchChunksFromFollower]:
         """Request the log chunks after position `after` from another follower, on behalf of a lagging peer.
 
         If no follower can supply them, the next tick retries.
@@ -78,11 +80,11 @@ class PeerCatchUp:
         peer.chunk_window_start_at_last_fetch = self._chunk_window.start_position
         source = None if peer.is_disk_full else self._choose_source_follower(peer, after)
         if source is None:
-            peer.record_failed_fetch()
+            peer.record_failed_catch_up_fetch()
             return []
-        return [FetchChunks(peer.id, source, after)]
+        return [FetchChunksFromFollower(peer.id, source, after)]
 
-    def start_fetches_for_lagging_peers(self, now: float) -> list[FetchChunks]:
+    def start_fetches_for_lagging_peers(self, now: float) -> list[FetchChunksFromFollower]:
         """Start a catch-up for each streaming peer whose next chunk was evicted from the leader's in-memory window."""
         behind = [
             peer
@@ -96,19 +98,23 @@ class PeerCatchUp:
             for fetch in self.start_fetching_chunks(peer, peer.position_before_next_chunk, now)
         ]
 
-    def on_append_acknowledged(self, peer: PeerProgress, reply: m.Appended, now: float) -> list[FetchChunks]:
+    def on_append_acknowledged(
+        self, peer: PeerProgress, reply: m.Appended, now: float
+    ) -> list[FetchChunksFromFollower]:
         """Fetch more chunks for a peer that acknowledged a position older than the leader's in-memory window.
 
         Stale replies are ignored.
         """
         probed = peer.state is PeerState.PROBING and peer.was_message_sent_since_probe(reply.number)
-        if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.last_forwarded_position):
+        if probed or (
+            peer.state is PeerState.CATCHING_UP and reply.position == peer.last_catch_up_position_sent
+        ):
             return self.start_fetching_chunks(peer, reply.position, now)
         return []
 
     def forward_chunks(
         self, peer: PeerProgress, reply: m.Chunks, chunks: Sequence[Chunk], now: float
-    ) -> list[ForwardChunks]:
+    ) -> list[ForwardChunksToLaggingPeer]:
         """Send the lagging peer those of the fetched chunks that are known to belong to this leader's log."""
         count = next(
             (
@@ -119,13 +125,17 @@ class PeerCatchUp:
             len(chunks),
         )
         if count == 0:
-            peer.record_failed_fetch()
+            peer.record_failed_catch_up_fetch()
             return []
         self._append_sender.last_message_number += 1
         number, position = self._append_sender.last_message_number, chunks[count - 1].position
-        peer.record_forwarded_chunks(number, position, now)
-        commit_position = self._commit_position_for(chunks[:count])
-        return [ForwardChunks(peer.id, number, reply.after, reply.chunks[:count], position, commit_position)]
+        peer.record_catch_up_chunks_sent(number, position, now)
+        commit_position = self._commit_position_capped_to_chunks(chunks[:count])
+        return [
+            ForwardChunksToLaggingPeer(
+                peer.id, number, reply.after, reply.chunks[:count], position, commit_position
+            )
+        ]
 
     def send_new_log_base(self, peer: PeerProgress, base: LogBase, now: float) -> list[SendRebase]:
         """Tell a lagging follower to discard its log and continue after the committed entry `base`.
@@ -133,23 +143,23 @@ class PeerCatchUp:
         Only cold storage has the earlier entries.
         """
         self._append_sender.last_message_number += 1
-        peer.record_forwarded_chunks(self._append_sender.last_message_number, base.position, now)
+        peer.record_catch_up_chunks_sent(self._append_sender.last_message_number, base.position, now)
         return [SendRebase(peer.id, self._append_sender.last_message_number, base)]
 
     def on_log_rebased_reply(
         self, peer: PeerProgress, reply: m.Rebased, now: float
-    ) -> Sequence[FetchChunks | SendAppend]:
+    ) -> Sequence[FetchChunksFromFollower | SendAppend]:
         """Handle a follower's confirmation that its log now starts at a later entry. Send it any entries after that."""
         if peer.state is not PeerState.CATCHING_UP or not peer.was_message_sent_since_probe(reply.number):
             return []
         peer.record_reply(now)
-        ordinal = self._chunk_window.ordinal_after(reply.position)
+        ordinal = self._chunk_window.chunk_ordinal_after_position(reply.position)
         if ordinal is None:
             return self.start_fetching_chunks(peer, reply.position, now)
         peer.start_streaming_from(ordinal, reply.position)
         return self._append_sender.send_chunks_or_heartbeat(peer, now)
 
-    def _commit_position_for(self, chunks: Sequence[Chunk]) -> Bookmark:
+    def _commit_position_capped_to_chunks(self, chunks: Sequence[Chunk]) -> Bookmark:
         """Return the commit position to send with these chunks, capped at their last complete entry."""
         committed = self._commit_index.position
         whole = next((chunk.position for chunk in reversed(chunks) if chunk.is_last_in_entry), committed)
@@ -160,7 +170,9 @@ class PeerCatchUp:
 
         Its log must match the leader's up to the leader's in-memory window, and up to `after` if that is later.
         """
-        needed = max(self._chunk_window.first_ordinal, self._chunk_window.ordinal_after(after) or 0)
+        needed = max(
+            self._chunk_window.first_ordinal, self._chunk_window.chunk_ordinal_after_position(after) or 0
+        )
         sources = [
             one.follower_member
             for one in self._peers.values()
@@ -177,4 +189,4 @@ class PeerCatchUp:
         The follower's log is known to match the leader's up to `matched`.
         """
         before = (position.epoch, position.sequence) <= (matched.epoch, matched.sequence)
-        return before or self._chunk_window.ordinal_after(position) is not None
+        return before or self._chunk_window.chunk_ordinal_after_position(position) is not None

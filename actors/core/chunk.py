@@ -19,7 +19,7 @@ import msgspec
 from raylite.policies.bookmark import Bookmark, extend_log_digest
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
-from raylite.policies.versions import check_stored_version
+from raylite.policies.versions import check_stored_format_version
 
 CHUNK_FORMAT_VERSION = 2
 """The format version of new log chunks. Older chunks are never converted, as log digests cover their bytes."""
@@ -157,7 +157,7 @@ def check_version(encoded: bytes | memoryview, what: str) -> None:
     from a flipped bit.
     """
     if encoded:
-        check_stored_version(what, encoded[0], CHUNK_FORMAT_VERSION)
+        check_stored_format_version(what, encoded[0], CHUNK_FORMAT_VERSION)
 
 
 def _format_chunk_location(epoch: int, sequence: int, number: int) -> str:
@@ -197,7 +197,7 @@ def consecutive_page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
             first = end
 
 
-def encoded_write_outcomes(header: ChunkHeader) -> bytes:
+def encoded_idempotency_records(header: ChunkHeader) -> bytes:
     """Return the encoded idempotency keys and write results in a chunk's header, or empty bytes if it has none."""
     if header.kind is EntryKind.MEMBERS or not header.members_or_write_outcomes:
         return b""
@@ -249,7 +249,7 @@ def parse_chunks_metadata(previous: Bookmark, encoded: Iterable[bytes | memoryvi
     return chunks
 
 
-def check_end_position(chunks: Sequence[Chunk], end: Bookmark) -> None:
+def check_chunks_end_at_position(chunks: Sequence[Chunk], end: Bookmark) -> None:
     """Raise `Corrupt` if a message's log chunks do not end at `end`, the position that its sender claims.
 
     A message without chunks always passes.

@@ -39,10 +39,10 @@ class WalChunk(msgspec.Struct, frozen=True):
 class NewlyWrittenChunk(Chunk, frozen=True, kw_only=True):
     """A log chunk that the leader has just created, with the source of its data.
 
-    `data_source` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
+    `encoded_bytes_or_wal_chunk` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
     """
 
-    data_source: bytes | WalChunk
+    encoded_bytes_or_wal_chunk: bytes | WalChunk
 
 
 class LogEntryWriter:
@@ -138,7 +138,7 @@ class LogEntryWriter:
             len(encoded),
             header.unix_time_us,
             members,
-            data_source=source,
+            encoded_bytes_or_wal_chunk=source,
         )
 
     def _next_timestamp_us(self) -> int:

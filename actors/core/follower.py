@@ -12,16 +12,16 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, check_end_position, parse_chunks_metadata
+from raylite.actors.core.chunk import Chunk, check_chunks_end_at_position, parse_chunks_metadata
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
+    JournalWriteEffect,
     StoreDatabaseDeleted,
-    StoreEffect,
     StoreLogDiscarded,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import LogIndex, RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation, LogIndex
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Corrupt
@@ -34,13 +34,13 @@ class SendReply(msgspec.Struct, frozen=True):
     message: m.FollowerReply
 
 
-class ReadChunksAtKnownLocations(msgspec.Struct, frozen=True):
+class ReadChunksAtJournalOffsets(msgspec.Struct, frozen=True):
     """An effect: read log chunks from known journal locations, and send them in order in reply to `reply_to`."""
 
     reply_to: object
     after_position: Bookmark
     chunks: Sequence[Chunk]
-    record_locations: Sequence[RecordLocation]
+    chunk_journal_locations: Sequence[JournalRecordLocation]
     last_entry_position: Bookmark
     commit_position: Bookmark
 
@@ -58,7 +58,7 @@ class ScanJournalForChunks(msgspec.Struct, frozen=True):
     commit_position: Bookmark
 
 
-Effect = StoreEffect | SendReply | ReadChunksAtKnownLocations | ScanJournalForChunks
+Effect = JournalWriteEffect | SendReply | ReadChunksAtJournalOffsets | ScanJournalForChunks
 
 
 def disk_full_reply(message: m.FollowerRequest) -> m.DiskFull | None:
@@ -101,10 +101,10 @@ class FollowerLog:
     ) -> None:
         self.database, self.incarnation, self.stored_log = database, incarnation, stored
         self.is_discarded_as_corrupt, self.is_database_deleted = discarded, dropped
-        self.promise_state = PromiseState(promised, started, lease_seconds)
+        self.epoch_promise_and_lease = EpochPromiseAndLease(promised, started, lease_seconds)
         self.has_disk_space = True
         self.wall_clock_us = 0
-        self._leader_omits_heartbeats = False
+        self._leader_has_no_periodic_heartbeats = False
         self._last_join_request_at = started
         self._loaded_from_disk_at = started if recovered else None
 
@@ -126,30 +126,34 @@ class FollowerLog:
     @property
     def promised_epoch(self) -> int:
         """The highest epoch (Raft term) that this follower has promised. It rejects leaders of lower epochs."""
-        return self.promise_state.promised_epoch
+        return self.epoch_promise_and_lease.promised_epoch
 
     def lease_seconds_left(self, now: float) -> float:
         """Return the seconds until the granted lease expires, or 0 if no lease is valid."""
-        return self.promise_state.lease_seconds_left(now)
+        return self.epoch_promise_and_lease.lease_seconds_left(now)
 
-    def lease_overdue_seconds(self, now: float) -> float:
+    def seconds_since_lease_expired(self, now: float) -> float:
         """Return the seconds since an unreleased lease expired, or 0. Leases from before a restart do not count.
 
         The result is always 0 if the leader sends no periodic heartbeats, because its silence is normal.
         """
-        return 0.0 if self._leader_omits_heartbeats else self.promise_state.lease_overdue_seconds(now)
+        return (
+            0.0
+            if self._leader_has_no_periodic_heartbeats
+            else self.epoch_promise_and_lease.seconds_since_lease_expired(now)
+        )
 
     @property
     def expects_heartbeats(self) -> bool:
         """Whether a leader holds an unreleased lease that it should keep renewing with periodic heartbeats."""
-        return self.lease_overdue_seconds(math.inf) > 0
+        return self.seconds_since_lease_expired(math.inf) > 0
 
     def leaderless_seconds(self, now: float) -> float:
         """Return for how many seconds this log has had no leader.
 
         The time counts from the expiry of the last lease or the arrival of the last `Join`, whichever is later.
         """
-        return now - max(self.promise_state.lease_expires_at, self._last_join_request_at)
+        return now - max(self.epoch_promise_and_lease.lease_expires_at, self._last_join_request_at)
 
     def receive(self, message: m.FollowerRequest, to: object, now: float) -> list[Effect]:
         """Handle a leader's message and return the effects. `to` identifies the request that the reply answers.
@@ -164,12 +168,12 @@ class FollowerLog:
                 return [SendReply(to, self._status_reply(now))]
             case m.Drop():
                 return self._handle_drop_database(to, now)
-            case _ if not self._has_live_log_with_incarnation(message.incarnation):
+            case _ if not self._is_current_log_incarnation(message.incarnation):
                 return [SendReply(to, self._no_such_log_reply(getattr(message, "number", 0)))]
             case m.Bootstrap():
                 return self._handle_bootstrap(message, to)
             case m.Promise():
-                return self._handle_promise_request(PendingPromiseRequest(message, to), now)
+                return self._handle_promise_request(PendingEpochPromiseRequest(message, to), now)
             case m.Append():
                 return self._handle_append(message, to, now)
             case m.ReadChunks():
@@ -182,17 +186,17 @@ class FollowerLog:
                     SendReply(to, m.Compacted(self.database, self.base_position)),
                 ]
             case m.ReleaseLease():
-                self.promise_state.release_lease(message.epoch, now)
+                self.epoch_promise_and_lease.release_lease(message.epoch, now)
                 return [SendReply(to, m.LeaseReleased(self.database)), *self.tick(now)]
 
     def has_diverged_from(self, history: LogHistory) -> bool:
         """Return whether this log and a committed history have diverged, so that neither continues the other."""
         own = LogHistory(self.commit_position, self.log_index.epoch_table)
-        return history.contradicts_commit(self.commit_position) or own.contradicts_commit(
-            history.last_entry_position
-        )
+        return history.conflicts_with_committed_entry(
+            self.commit_position
+        ) or own.conflicts_with_committed_entry(history.last_entry_position)
 
-    def needs_new_incarnation(self, message: m.Join) -> bool:
+    def must_recreate_log_for_join(self, message: m.Join) -> bool:
         """Return whether this `Join` request must start an empty log with a new random id (its incarnation).
 
         It must if the current log was discarded as corrupt, or if the request asks to replace it. A deleted database is
@@ -203,21 +207,21 @@ class FollowerLog:
         )
 
     @property
-    def has_deferred_promise_request(self) -> bool:
+    def has_promise_awaiting_lease_expiry(self) -> bool:
         """Whether a promise request is waiting for the lease to expire. Only then does `tick` have work to do."""
-        return bool(self.promise_state.deferred_requests)
+        return bool(self.epoch_promise_and_lease.requests_awaiting_lease_expiry)
 
     def tick(self, now: float) -> list[Effect]:
         """Answer the deferred promise requests if the lease has expired. Call this at least ten times per lease."""
         return [
             effect
-            for request in self.promise_state.pop_due_requests(now)
+            for request in self.epoch_promise_and_lease.pop_requests_if_lease_expired(now)
             for effect in self._answer_promise_request(request, now)
         ]
 
     # Joining, bootstrapping and dropping
 
-    def _has_live_log_with_incarnation(self, incarnation: str) -> bool:
+    def _is_current_log_incarnation(self, incarnation: str) -> bool:
         return incarnation == self.incarnation and not (
             self.is_discarded_as_corrupt or self.is_database_deleted
         )
@@ -226,7 +230,7 @@ class FollowerLog:
         return m.NoSuchLog(self.database, number, self.is_discarded_as_corrupt, self.is_database_deleted)
 
     def _join_reply(self, to: object) -> SendReply:
-        if not self._has_live_log_with_incarnation(self.incarnation):
+        if not self._is_current_log_incarnation(self.incarnation):
             return SendReply(to, self._no_such_log_reply(0))
         return SendReply(to, m.Joined(self.database, self.incarnation))
 
@@ -236,7 +240,7 @@ class FollowerLog:
             self.log_index.last_entry_position,
             self.lease_seconds_left(now),
         )
-        if members is None or not self._has_live_log_with_incarnation(self.incarnation):
+        if members is None or not self._is_current_log_incarnation(self.incarnation):
             return self._no_such_log_reply(0)
         return m.LogStatus(
             self.database, self.incarnation, self.promised_epoch, tail, self.commit_position, members, lease
@@ -248,7 +252,7 @@ class FollowerLog:
             return [done]
         self.is_database_deleted, self.is_discarded_as_corrupt = True, False
         self.stored_log.clear()
-        self.promise_state.end_lease_and_drop_requests(now)
+        self.epoch_promise_and_lease.end_lease_and_drop_requests(now)
         return [StoreDatabaseDeleted(), done]
 
     def _discard_corrupt_log(self) -> list[Effect]:
@@ -267,21 +271,22 @@ class FollowerLog:
 
     # Promises
 
-    def _handle_promise_request(self, request: PendingPromiseRequest, now: float) -> list[Effect]:
-        if request.message.epoch > self.promised_epoch and self.promise_state.defer_request_if_lease_held(
-            request, now
+    def _handle_promise_request(self, request: PendingEpochPromiseRequest, now: float) -> list[Effect]:
+        if (
+            request.message.epoch > self.promised_epoch
+            and self.epoch_promise_and_lease.defer_request_if_lease_held(request, now)
         ):
             return []
         return self._answer_promise_request(request, now)
 
-    def _answer_promise_request(self, request: PendingPromiseRequest, now: float) -> list[Effect]:
+    def _answer_promise_request(self, request: PendingEpochPromiseRequest, now: float) -> list[Effect]:
         epoch, number = request.message.epoch, request.message.number
         if epoch <= self.promised_epoch:
             return [SendReply(request.reply_to, self._stale_epoch_reply(number))]
         members = self.log_index.members
         if members is None:
             return [SendReply(request.reply_to, m.NoSuchLog(self.database, number))]
-        changes = self.promise_state.promise_epoch(epoch)
+        changes = self.epoch_promise_and_lease.promise_epoch(epoch)
         index, tail = self.log_index, self._last_position_for_promise_reply()
         seconds_since_log_recovery = (
             None if self._loaded_from_disk_at is None else now - self._loaded_from_disk_at
@@ -302,19 +307,19 @@ class FollowerLog:
     # Appends and reads
 
     def _handle_append(self, message: m.Append, to: object, now: float) -> list[Effect]:
-        if message.epoch < self.promise_state.promised_epoch:
+        if message.epoch < self.epoch_promise_and_lease.promised_epoch:
             return [
                 SendReply(
                     to, m.StaleEpoch(self.database, message.number, self.promised_epoch, self.commit_position)
                 )
             ]
         chunks = self.parse_chunks(message.previous, message.chunks)
-        check_end_position(chunks, message.position)
+        check_chunks_end_at_position(chunks, message.position)
         effects: list[Effect] = []
-        if message.epoch > self.promise_state.promised_epoch:
+        if message.epoch > self.epoch_promise_and_lease.promised_epoch:
             effects += self._promise_epoch_if_higher(message.epoch)
-        lease_granted = self.promise_state.renew_lease(message.epoch, message.directory, now)
-        self._leader_omits_heartbeats = message.on_demand
+        lease_granted = self.epoch_promise_and_lease.renew_lease(message.epoch, message.directory, now)
+        self._leader_has_no_periodic_heartbeats = message.on_demand
         start = self.stored_log.log_index.count_chunks_through(message.previous)
         if start is None:
             return [*effects, SendReply(to, self._log_mismatch_reply(message))]
@@ -359,17 +364,17 @@ class FollowerLog:
             and self.commit_position == message.committed
         )
 
-    def _handle_compact(self, message: m.Compact) -> list[StoreEffect]:
+    def _handle_compact(self, message: m.Compact) -> list[JournalWriteEffect]:
         if self.has_diverged_from(LogHistory(message.archived, message.epochs)):
             return []
         return self.stored_log.compact(message.archived)
 
-    def _promise_epoch_if_higher(self, epoch: int) -> list[StoreEffect]:
+    def _promise_epoch_if_higher(self, epoch: int) -> list[JournalWriteEffect]:
         """Advance the promised epoch to `epoch` if that is higher, so that leaders of lower epochs are rejected.
 
         Any message from that epoch's leader implies the promise. Return the effects that store it.
         """
-        return self.promise_state.promise_epoch(epoch) if epoch > self.promised_epoch else []
+        return self.epoch_promise_and_lease.promise_epoch(epoch) if epoch > self.promised_epoch else []
 
     def _log_mismatch_reply(self, message: m.Append) -> m.LogMismatch:
         return m.LogMismatch(
@@ -385,7 +390,7 @@ class FollowerLog:
             return [SendReply(to, self._stale_epoch_reply(message.number))]
         changes = [
             *self._promise_epoch_if_higher(message.epoch),
-            *self.stored_log.restart_after_entry(message.base),
+            *self.stored_log.reset_to_start_after_entry(message.base),
         ]
         position = message.base.position
         return [*changes, SendReply(to, m.Rebased(self.database, message.number, message.epoch, position))]
@@ -397,8 +402,8 @@ class FollowerLog:
             self.stored_log.chunk_slice_after(message.after, message.limit),
         )
         if chosen is not None:
-            chunks, locations = index.chunks[chosen], index.record_locations[chosen]
-            return ReadChunksAtKnownLocations(
+            chunks, locations = index.chunks[chosen], index.chunk_journal_locations[chosen]
+            return ReadChunksAtJournalOffsets(
                 to, after, chunks, locations, index.last_entry_position, self.commit_position
             )
         if self.stored_log.unindexed_range_after(after):
@@ -409,7 +414,7 @@ class FollowerLog:
 
     def position_not_found_reply(self, after: Bookmark) -> m.PositionNotFound:
         """Return the reply to a read whose start position is not in the log. It says where the log starts and ends."""
-        start = self.stored_log.log_base_with_metadata if self.base_position.sequence else None
+        start = self.stored_log.log_start_with_metadata if self.base_position.sequence else None
         return m.PositionNotFound(
             self.database, after, self.base_position, self.log_index.last_entry_position, start
         )
@@ -418,26 +423,26 @@ class FollowerLog:
 class Lease(msgspec.Struct, frozen=True):
     """A leader lease that this follower granted to the primary of `epoch`. It expires at `expires_at`.
 
-    `holder_directory_id` is the id of the data directory that this primary has locked.
+    `leader_data_directory_id` is the id of the data directory that this primary has locked.
     """
 
     epoch: int
-    holder_directory_id: str
+    leader_data_directory_id: str
     expires_at: float
 
 
-class PendingPromiseRequest(msgspec.Struct, frozen=True):
+class PendingEpochPromiseRequest(msgspec.Struct, frozen=True):
     """An unanswered request to promise an epoch (a Paxos prepare). `reply_to` says where to send the reply."""
 
     message: m.Promise
     reply_to: object
 
 
-class PromiseState:
+class EpochPromiseAndLease:
     """The epoch that a follower has promised for one database, and the lease that it has granted.
 
     `promised_epoch` never decreases. No promise is granted while a primary with another data directory holds a valid
-    lease: such requests stay in `deferred_requests` until the lease expires.
+    lease: such requests stay in `requests_awaiting_lease_expiry` until the lease expires.
     """
 
     def __init__(
@@ -445,10 +450,10 @@ class PromiseState:
     ) -> None:
         self._lease_duration_seconds = max(lease_seconds, m.MIN_LEASE_SECONDS)
         self.promised_epoch = promised
-        self._lease = self._lease_after_restart(started)
-        self.deferred_requests: list[PendingPromiseRequest] = []
+        self._lease = self._lease_assumed_after_restart(started)
+        self.requests_awaiting_lease_expiry: list[PendingEpochPromiseRequest] = []
 
-    def _lease_after_restart(self, started: float) -> Lease:
+    def _lease_assumed_after_restart(self, started: float) -> Lease:
         """Return the lease to assume at startup, which outlasts any lease that was granted before the restart.
 
         The minimum lease duration suffices, because a primary never relies on a longer one.
@@ -457,28 +462,30 @@ class PromiseState:
             self.promised_epoch, "", started + m.MIN_LEASE_SECONDS if self.promised_epoch else started
         )
 
-    def promise_epoch(self, epoch: int) -> list[StoreEffect]:
+    def promise_epoch(self, epoch: int) -> list[JournalWriteEffect]:
         """Reject all epochs below `epoch` from now on. It must be higher than every epoch promised before."""
         self.promised_epoch = epoch
         return [StorePromisedEpoch(epoch)]
 
-    def defer_request_if_lease_held(self, request: PendingPromiseRequest, now: float) -> bool:
+    def defer_request_if_lease_held(self, request: PendingEpochPromiseRequest, now: float) -> bool:
         """Defer a promise request and return True if a primary with another data directory holds a valid lease.
 
         The request replaces an earlier deferred request from the same directory.
         """
         directory = request.message.directory
-        if now >= self._lease.expires_at or directory == self._lease.holder_directory_id:
+        if now >= self._lease.expires_at or directory == self._lease.leader_data_directory_id:
             return False
-        self.deferred_requests = [one for one in self.deferred_requests if one.message.directory != directory]
-        self.deferred_requests.append(request)
+        self.requests_awaiting_lease_expiry = [
+            one for one in self.requests_awaiting_lease_expiry if one.message.directory != directory
+        ]
+        self.requests_awaiting_lease_expiry.append(request)
         return True
 
-    def pop_due_requests(self, now: float) -> list[PendingPromiseRequest]:
+    def pop_requests_if_lease_expired(self, now: float) -> list[PendingEpochPromiseRequest]:
         """Remove and return the deferred promise requests, highest epoch first, if the lease has expired."""
-        if not self.deferred_requests or now < self._lease.expires_at:
+        if not self.requests_awaiting_lease_expiry or now < self._lease.expires_at:
             return []
-        waiting, self.deferred_requests = self.deferred_requests, []
+        waiting, self.requests_awaiting_lease_expiry = self.requests_awaiting_lease_expiry, []
         return sorted(waiting, key=lambda request: request.message.epoch, reverse=True)
 
     def renew_lease(self, epoch: int, directory: str, now: float) -> bool:
@@ -487,7 +494,7 @@ class PromiseState:
         Return whether the lease was renewed. The result must be reported to the leader, which relies on its
         leases to serve reads.
         """
-        if self.deferred_requests:
+        if self.requests_awaiting_lease_expiry:
             return False
         self._lease = Lease(epoch, directory, now + self._lease_duration_seconds)
         return True
@@ -499,7 +506,7 @@ class PromiseState:
 
     def end_lease_and_drop_requests(self, now: float) -> None:
         """End the lease and drop the deferred requests, because the database has been deleted."""
-        self._lease, self.deferred_requests = Lease(self.promised_epoch, "", now), []
+        self._lease, self.requests_awaiting_lease_expiry = Lease(self.promised_epoch, "", now), []
 
     @property
     def lease_expires_at(self) -> float:
@@ -510,6 +517,6 @@ class PromiseState:
         """Return the seconds until the granted lease expires, or 0 if no lease is valid."""
         return max(0.0, self._lease.expires_at - now)
 
-    def lease_overdue_seconds(self, now: float) -> float:
+    def seconds_since_lease_expired(self, now: float) -> float:
         """Return the seconds since an unreleased lease expired, or 0. Leases from before a restart do not count."""
-        return max(0.0, now - self._lease.expires_at) if self._lease.holder_directory_id else 0.0
+        return max(0.0, now - self._lease.expires_at) if self._lease.leader_data_directory_id else 0.0

@@ -95,7 +95,7 @@ class CommitWaitQueue(Generic[WaiterT]):
         return self.remove_matching_waiters(lambda _: True)
 
 
-class Respond(msgspec.Struct, frozen=True):
+class SendQueryResponse(msgspec.Struct, frozen=True):
     """An effect: send a client the query response that was held back under `token`, or send `error` if it is set."""
 
     token: object
@@ -145,7 +145,7 @@ class QueryGate:
         self._is_stopped = False
 
     @property
-    def has_held_responses(self) -> bool:
+    def has_unreleased_responses(self) -> bool:
         """Whether a response waits for a commit or for the lease."""
         return bool(self.responses_awaiting_lease or self._responses_awaiting_commit)
 
@@ -191,9 +191,9 @@ class QueryGate:
         self._responsive_follower_count = voters.responsive_member_count(now)
         if not voters.has_responsive_quorum(now):
             raise self._no_quorum_error()
-        if self._leader.commit_index.uncommitted_chunk_count and not voters.can_quorum_append(now):
+        if self._leader.commit_index.uncommitted_chunk_count and not voters.has_quorum_accepting_appends(now):
             raise self._storage_full_error()
-        self._next_quorum_check_at = now + limits.QUORUM_CHECK_REUSE_SECONDS
+        self._next_quorum_check_at = now + limits.QUORUM_CHECK_CACHE_SECONDS
 
     def write_rejection_error(self, now: float) -> StorageFull | None:
         """Return the error that rejects new writes if too few followers have disk space, and otherwise None.
@@ -219,7 +219,7 @@ class QueryGate:
 
     # Releasing responses
 
-    def on_query_finished(self, waiting: ResponseAwaitingCommit, now: float) -> list[Respond]:
+    def on_query_finished(self, waiting: ResponseAwaitingCommit, now: float) -> list[SendQueryResponse]:
         """Hold the response of a finished query until everything that it may have seen is committed."""
         if self._is_stopped:
             return [self._error_response(waiting)]
@@ -230,18 +230,18 @@ class QueryGate:
         )
         return []
 
-    def on_committed(self, position: Bookmark, now: float) -> list[Respond]:
+    def on_committed(self, position: Bookmark, now: float) -> list[SendQueryResponse]:
         """Release the responses that were waiting for the log to be committed up to `position`."""
         return self._release_responses(
             self._responses_awaiting_commit.release_committed_waiters(position.sequence), now
         )
 
-    def release_reads_if_lease_valid(self, now: float) -> list[Respond]:
+    def release_reads_if_lease_valid(self, now: float) -> list[SendQueryResponse]:
         """Release the read responses that were waiting for the leader lease, if that lease is valid again."""
         waiting, self.responses_awaiting_lease = self.responses_awaiting_lease, []
         return self._release_responses(waiting, now)
 
-    def tick(self, now: float) -> list[Respond]:
+    def tick(self, now: float) -> list[SendQueryResponse]:
         """Check again whether a quorum responds, and return errors for the held query responses that have timed out."""
         with suppress(Error):
             self._check_quorum(now)
@@ -256,7 +256,7 @@ class QueryGate:
         ]
         return [self._error_response(one) for one in late]
 
-    def stop_and_fail_responses(self) -> list[Respond]:
+    def stop_and_fail_responses(self) -> list[SendQueryResponse]:
         """Fail all held responses: writes with `OutcomeUnknown`, reads with `NotPrimary`."""
         self._is_stopped = True
         waiting = [
@@ -266,7 +266,9 @@ class QueryGate:
         self.responses_awaiting_lease = []
         return [self._error_response(one) for one in waiting]
 
-    def _release_responses(self, waiting: Sequence[ResponseAwaitingCommit], now: float) -> list[Respond]:
+    def _release_responses(
+        self, waiting: Sequence[ResponseAwaitingCommit], now: float
+    ) -> list[SendQueryResponse]:
         """Return the effects that send clients these held responses, whose log entries are now committed.
 
         A read's response also needs a valid lease, whereas a write's commit proves leadership.
@@ -275,21 +277,21 @@ class QueryGate:
         if reads and not self._leader.holds_lease(now):
             self.responses_awaiting_lease += reads
             waiting = [one for one in waiting if one.is_write]
-        return [Respond(one.request_token, one.required_commit_position, None) for one in waiting]
+        return [SendQueryResponse(one.request_token, one.required_commit_position, None) for one in waiting]
 
     def _has_response_timed_out(self, waiting: ResponseAwaitingCommit, now: float) -> bool:
         if waiting.deadline <= now or waiting.commit_wait_started_at is None:
             return waiting.deadline <= now
         return (
-            now - max(waiting.commit_wait_started_at, self._leader.commit_index.last_advanced_at)
+            now - max(waiting.commit_wait_started_at, self._leader.commit_index.quorum_ack_advanced_at)
             >= limits.CONFIRM_SECONDS
         )
 
     # Errors
 
-    def _error_response(self, waiting: ResponseAwaitingCommit) -> Respond:
+    def _error_response(self, waiting: ResponseAwaitingCommit) -> SendQueryResponse:
         error = self._outcome_unknown_error() if waiting.is_write else self._unavailable_error()
-        return Respond(waiting.request_token, waiting.required_commit_position, error)
+        return SendQueryResponse(waiting.request_token, waiting.required_commit_position, error)
 
     def _outcome_unknown_error(self) -> OutcomeUnknown:
         if self._is_stopped:

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from raylite.actors.core.log_index import record_epoch_start
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError
-from raylite.policies.limits import MAX_KEPT_LOG_DIGESTS, RECOVERY_EPOCH_JUMP
+from raylite.policies.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY, MAX_KEPT_LOG_DIGESTS
 
-_MEMORY_BYTES_PER_DIGEST_OR_EPOCH = 180
+_ESTIMATED_BYTES_PER_TABLE_ITEM = 180
 """The approximate bytes of memory that `LogHistory` uses for each digest or epoch that it keeps."""
 
 
@@ -36,7 +36,7 @@ class LogHistory:
     @property
     def memory_bytes(self) -> int:
         """An estimate of the history's size in memory."""
-        return (len(self._digests_by_sequence) + len(self._epoch_table)) * _MEMORY_BYTES_PER_DIGEST_OR_EPOCH
+        return (len(self._digests_by_sequence) + len(self._epoch_table)) * _ESTIMATED_BYTES_PER_TABLE_ITEM
 
     def merge_epoch_table(self, epochs: Iterable[tuple[int, int]]) -> None:
         """Adopt a leader's table of where each epoch starts in the log, but keep the local epochs that are newer."""
@@ -68,7 +68,7 @@ class LogHistory:
     def check_bookmark(self, bookmark: Bookmark) -> None:
         """Raise `BookmarkError` if the bookmark is known not to be in this log."""
         self.check_same_database(bookmark)
-        if not self.reaches_position(bookmark) or not self._matches_digest_or_epoch(bookmark):
+        if not self.reaches_position(bookmark) or not self._bookmark_matches_log_entry(bookmark):
             lost = "refers to a state that was lost when this database was rebuilt from cold storage"
             raise BookmarkError(
                 str(bookmark),
@@ -82,13 +82,13 @@ class LogHistory:
 
         If its digest is not kept, only epochs are compared.
         """
-        return self.reaches_position(bookmark) and self._matches_digest_or_epoch(bookmark)
+        return self.reaches_position(bookmark) and self._bookmark_matches_log_entry(bookmark)
 
     def has_digest_for(self, bookmark: Bookmark) -> bool:
         """Return whether this log entry's digest is still in memory, so that its bookmark can be checked exactly."""
         return bookmark.sequence in self._digests_by_sequence
 
-    def contradicts_commit(self, committed: Bookmark) -> bool:
+    def conflicts_with_committed_entry(self, committed: Bookmark) -> bool:
         """Return whether this log has a different entry at the position `committed`, which means data loss.
 
         The result is False if the log ends before that position, or if an operator gave up the entry with
@@ -96,7 +96,7 @@ class LogHistory:
         """
         return (
             self.reaches_position(committed)
-            and not self._matches_digest_or_epoch(committed)
+            and not self._bookmark_matches_log_entry(committed)
             and not self._was_entry_lost_in_cold_recovery(committed)
         )
 
@@ -104,13 +104,13 @@ class LogHistory:
         """Return whether the entry was lost in a rebuild from cold storage, which leaves a gap in the epochs."""
         before = 0
         for epoch, first in self._epoch_table:
-            is_recovery_gap = epoch - before >= RECOVERY_EPOCH_JUMP
+            is_recovery_gap = epoch - before >= EPOCHS_SKIPPED_ON_COLD_RECOVERY
             if is_recovery_gap and before <= bookmark.epoch < epoch and bookmark.sequence >= first:
                 return True
             before = epoch
         return False
 
-    def _matches_digest_or_epoch(self, bookmark: Bookmark) -> bool:
+    def _bookmark_matches_log_entry(self, bookmark: Bookmark) -> bool:
         digest = self._digests_by_sequence.get(bookmark.sequence)
         if digest is not None:
             return digest == bookmark.digest

@@ -20,7 +20,7 @@ _MEMORY_OVERHEAD_BYTES_PER_KEY: Final = 220
 """The approximate memory overhead, in Python objects and a dictionary slot, of one idempotency key and its result."""
 
 
-def encode_keyed_outcomes(outcomes: Sequence[bytes]) -> bytes:
+def encode_idempotency_records(outcomes: Sequence[bytes]) -> bytes:
     """Encode the idempotency keys and results of a log entry's writes for its header. No writes give empty bytes."""
     return msgspec.msgpack.encode(outcomes) if outcomes else b""
 
@@ -45,15 +45,17 @@ class IdempotencyKeys:
     ) -> None:
         self.evicted_through_sequence = floor
         self._max_keys, self._max_bytes = max_keys, max_bytes
-        self._outcomes_by_key: dict[bytes, tuple[int, bytes]] = {}
-        self._total_write_outcome_bytes = 0
+        self._write_results_by_key: dict[bytes, tuple[int, bytes]] = {}
+        self._total_write_result_bytes = 0
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the table's size in memory."""
-        return self._total_write_outcome_bytes + len(self._outcomes_by_key) * _MEMORY_OVERHEAD_BYTES_PER_KEY
+        return (
+            self._total_write_result_bytes + len(self._write_results_by_key) * _MEMORY_OVERHEAD_BYTES_PER_KEY
+        )
 
-    def add_encoded_outcomes(self, sequence: int, outcomes: bytes) -> None:
+    def add_encoded_write_results(self, sequence: int, outcomes: bytes) -> None:
         """Add the idempotency keys and write results that are encoded in the next log entry's header.
 
         Raise `Corrupt` if they cannot be decoded.
@@ -66,9 +68,9 @@ class IdempotencyKeys:
             raise Corrupt(
                 "the idempotency keys of a log entry", f"sequence number {sequence}", str(error)
             ) from error
-        self.add_outcomes(sequence, found)
+        self.add_write_results(sequence, found)
 
-    def add_outcomes(self, sequence: int, outcomes: Sequence[bytes]) -> None:
+    def add_write_results(self, sequence: int, outcomes: Sequence[bytes]) -> None:
         """Add the decoded idempotency keys and write results of one log entry, and evict the oldest above the limits.
 
         Raises `Corrupt` if an item is too short to hold a key.
@@ -80,20 +82,20 @@ class IdempotencyKeys:
                     f"sequence number {sequence}",
                     f"a key's record is truncated to {len(keyed_outcome)} bytes",
                 )
-            _, before = self._outcomes_by_key.pop(keyed_outcome[:IDEMPOTENCY_KEY_BYTES], (0, b""))
-            self._outcomes_by_key[keyed_outcome[:IDEMPOTENCY_KEY_BYTES]] = sequence, keyed_outcome
-            self._total_write_outcome_bytes += len(keyed_outcome) - len(before)
+            _, before = self._write_results_by_key.pop(keyed_outcome[:IDEMPOTENCY_KEY_BYTES], (0, b""))
+            self._write_results_by_key[keyed_outcome[:IDEMPOTENCY_KEY_BYTES]] = sequence, keyed_outcome
+            self._total_write_result_bytes += len(keyed_outcome) - len(before)
             while (
-                len(self._outcomes_by_key) > self._max_keys
-                or self._total_write_outcome_bytes > self._max_bytes
+                len(self._write_results_by_key) > self._max_keys
+                or self._total_write_result_bytes > self._max_bytes
             ):
-                key = next(iter(self._outcomes_by_key))
-                self.evicted_through_sequence, oldest = self._outcomes_by_key.pop(key)
-                self._total_write_outcome_bytes -= len(oldest)
+                key = next(iter(self._write_results_by_key))
+                self.evicted_through_sequence, oldest = self._write_results_by_key.pop(key)
+                self._total_write_result_bytes -= len(oldest)
 
-    def find_outcome(self, key: bytes) -> bytes | None:
+    def find_write_result(self, key: bytes) -> bytes | None:
         """Return the encoded result of the write with this key, or None if the key is unknown."""
-        found = self._outcomes_by_key.get(key)
+        found = self._write_results_by_key.get(key)
         return found[1][IDEMPOTENCY_KEY_BYTES:] if found else None
 
     def may_have_evicted_keys_since(self, since: int) -> bool:
@@ -103,16 +105,16 @@ class IdempotencyKeys:
     def copy(self) -> IdempotencyKeys:
         """Return an independent copy of this table of idempotency keys."""
         other = type(self)(self.evicted_through_sequence, max_keys=self._max_keys, max_bytes=self._max_bytes)
-        other._outcomes_by_key, other._total_write_outcome_bytes = (
-            dict(self._outcomes_by_key),
-            self._total_write_outcome_bytes,
+        other._write_results_by_key, other._total_write_result_bytes = (
+            dict(self._write_results_by_key),
+            self._total_write_result_bytes,
         )
         return other
 
     def encode(self) -> bytes:
         """Serialize the idempotency keys and their write results for storage on disk."""
         return msgspec.msgpack.encode(
-            _StoredKeys(self.evicted_through_sequence, list(self._outcomes_by_key.values()))
+            _StoredKeys(self.evicted_through_sequence, list(self._write_results_by_key.values()))
         )
 
     @classmethod
@@ -134,7 +136,7 @@ class IdempotencyKeys:
         _check_stored_keys(stored, sequence)
         keys = cls(stored.evicted_through_sequence)
         for at, keyed_outcome in stored.keyed_outcomes:
-            keys.add_outcomes(at, (keyed_outcome,))
+            keys.add_write_results(at, (keyed_outcome,))
         return keys
 
 

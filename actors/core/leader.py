@@ -16,7 +16,12 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, PeerCatchUp, SendRebase
+from raylite.actors.core.catch_up import (
+    FetchChunksFromFollower,
+    ForwardChunksToLaggingPeer,
+    PeerCatchUp,
+    SendRebase,
+)
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.progress import PeerProgress, PeerState, follower_peer_id
 from raylite.actors.core.quorum import CommitIndex, Voters
@@ -40,20 +45,20 @@ class MembershipChange:
     Attributes:
         target_members: The new member set, while its new followers are catching up.
         _proposed_members: The membership whose entry has been requested but not yet written.
-        _uncommitted_entry_end_chunk_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry
+        _uncommitted_membership_entry_end: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry
             is committed.
         _awaits_first_commit_of_epoch: Nothing is committed in this epoch yet, so the only copy of the adopted log may
             be on a follower that is no longer a member.
-        _has_members_entry_in_epoch: A MEMBERS entry has been written in this epoch.
+        _has_logged_membership_this_epoch: A MEMBERS entry has been written in this epoch.
     """
 
     def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
         self._voters, self._commit_index = voters, commit_index
         self.target_members: tuple[Member, ...] = ()
         self._proposed_members: Members | None = None
-        self._uncommitted_entry_end_chunk_ordinal = 0
+        self._uncommitted_membership_entry_end = 0
         self._awaits_first_commit_of_epoch = True
-        self._has_members_entry_in_epoch = False
+        self._has_logged_membership_this_epoch = False
 
     @property
     def pending_member_replacement(self) -> tuple[Member, Member] | None:
@@ -65,9 +70,7 @@ class MembershipChange:
     def in_progress(self) -> bool:
         """Whether a membership change may be unfinished or uncommitted, including one from an earlier leader."""
         changes = self.target_members or self._proposed_members or self._voters.members.incoming
-        return bool(
-            changes or self._uncommitted_entry_end_chunk_ordinal or self._awaits_first_commit_of_epoch
-        )
+        return bool(changes or self._uncommitted_membership_entry_end or self._awaits_first_commit_of_epoch)
 
     def start(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
         """Start a change to the member set `following`. New followers must first store every committed entry.
@@ -100,7 +103,7 @@ class MembershipChange:
         One such entry per epoch is enough, because it reaches every follower.
         """
         if (
-            self._has_members_entry_in_epoch
+            self._has_logged_membership_this_epoch
             or self._proposed_members is not None
             or not self._commit_index.has_committed_in_epoch
         ):
@@ -112,23 +115,23 @@ class MembershipChange:
 
         The entry ends at the chunk number `ordinal`.
         """
-        self._has_members_entry_in_epoch = True
-        self._proposed_members, self._uncommitted_entry_end_chunk_ordinal = None, ordinal
+        self._has_logged_membership_this_epoch = True
+        self._proposed_members, self._uncommitted_membership_entry_end = None, ordinal
         self._voters.set_members(members, now)
 
     def on_commit_advanced(self) -> list[ProposeMembers]:
         """Take the next step of the membership change, if any, after the commit index has advanced."""
         following = self._voters.members.incoming
-        if self._uncommitted_entry_end_chunk_ordinal > self._commit_index.committed_chunk_ordinal:
+        if self._uncommitted_membership_entry_end > self._commit_index.committed_chunk_ordinal:
             return []
         if not (
-            self._uncommitted_entry_end_chunk_ordinal
+            self._uncommitted_membership_entry_end
             or self.target_members
             or following
             or self._awaits_first_commit_of_epoch
         ):
             return []
-        self._uncommitted_entry_end_chunk_ordinal, self._awaits_first_commit_of_epoch = 0, False
+        self._uncommitted_membership_entry_end, self._awaits_first_commit_of_epoch = 0, False
         if following:
             return self._propose_members(Members(following)) if self._proposed_members is None else []
         self._voters.drop_former_members(self.target_members)
@@ -167,8 +170,8 @@ class NotifyReplicaOfDivergence(msgspec.Struct, frozen=True):
 
 Effect = (
     SendAppend
-    | ForwardChunks
-    | FetchChunks
+    | ForwardChunksToLaggingPeer
+    | FetchChunksFromFollower
     | SendRebase
     | Committed
     | Fenced
@@ -197,7 +200,7 @@ class Leader:
         bounds: ReplicationFlowLimits = DEFAULT_FLOW_LIMITS,
     ) -> None:
         self.database, self.epoch = database, adopted.epoch
-        self.monotonic_to_unix_offset_us, self._is_clock_offset_from_append_replies = (
+        self.monotonic_to_unix_offset_us, self._has_refined_wall_clock_offset = (
             adopted.clock_offset_us,
             False,
         )
@@ -251,7 +254,7 @@ class Leader:
         return peer.is_responsive(now) and not (peer.is_disk_full or peer.has_no_log)
 
     @property
-    def is_repairing_follower(self) -> bool:
+    def is_rejoining_or_replacing_follower(self) -> bool:
         """Whether a follower is about to rejoin or to be replaced. This leader must keep running until that is done."""
         return self.is_changing_members or any(one.has_no_log for one in self.peers.values())
 
@@ -274,7 +277,7 @@ class Leader:
         """The followers whose logs match this leader's at least up to the start of its in-memory window of chunks."""
         return self.voters.followers_that_acked_chunks(self.chunk_window.first_ordinal)
 
-    def is_adopted_log_unavailable(self, now: float) -> bool:
+    def is_log_chosen_at_election_unavailable(self, now: float) -> bool:
         """Return whether no follower can supply the log that this leader chose to continue when it was elected.
 
         That is the case if a quorum reports that it lacks that log, and no responsive follower has it.
@@ -338,7 +341,7 @@ class Leader:
     def add_replica(self, replica: str, committed: Bookmark, now: float) -> Sequence[Effect]:
         """Start replicating to a newly connected replica that has the log up to `committed`."""
         peer = self.peers[replica] = self._make_replica_peer(replica, committed, now)
-        ordinal = self.chunk_window.ordinal_after(committed)
+        ordinal = self.chunk_window.chunk_ordinal_after_position(committed)
         if ordinal is not None:
             peer.start_streaming_from(ordinal, committed)
             return self._append_sender.send_chunks_or_heartbeat(peer, now)
@@ -359,7 +362,7 @@ class Leader:
         """Stop replicating to a follower that has a committed entry which this log lacks, to preserve its log."""
         peer = self.peers[peer_id]
         peer.record_reply(now)
-        peer.stop_replication_for_conflict(committed)
+        peer.stop_replicating_diverged_log(committed)
 
     def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
         """Handle a send that failed because the primary no longer has the chunks' data. Fetch them from a follower.
@@ -371,7 +374,9 @@ class Leader:
             return []
         if first < self.chunk_window.first_ordinal:
             return [self._append_sender.send_probe(peer, now)]
-        return self._peer_catch_up.start_fetching_chunks(peer, self.chunk_window.position_before(first), now)
+        return self._peer_catch_up.start_fetching_chunks(
+            peer, self.chunk_window.position_before_chunk(first), now
+        )
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats, and retry overdue probes and fetches. Call this at least ten times per lease."""
@@ -383,8 +388,10 @@ class Leader:
                 effects.append(self._append_sender.send_probe(peer, now))
             elif self._is_heartbeat_due(peer, now):
                 effects.append(self._append_sender.send_heartbeat(peer, now))
-            elif peer.should_retry_fetch() and peer.catch_up_position is not None:
-                effects += self._peer_catch_up.start_fetching_chunks(peer, peer.catch_up_position, now)
+            elif peer.should_retry_catch_up_fetch() and peer.catch_up_fetch_start_position is not None:
+                effects += self._peer_catch_up.start_fetching_chunks(
+                    peer, peer.catch_up_fetch_start_position, now
+                )
         return effects
 
     def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
@@ -401,10 +408,10 @@ class Leader:
         if middle is None or self.monotonic_to_unix_offset_us is None:
             return
         if (
-            not self._is_clock_offset_from_append_replies
+            not self._has_refined_wall_clock_offset
             or abs(middle - self.monotonic_to_unix_offset_us) > MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
         ):
-            self.monotonic_to_unix_offset_us, self._is_clock_offset_from_append_replies = middle, True
+            self.monotonic_to_unix_offset_us, self._has_refined_wall_clock_offset = middle, True
 
     # Replies
 
@@ -439,17 +446,21 @@ class Leader:
         `chunks` is the metadata of `reply.chunks`.
         """
         peer = self.peers.get(peer_id)
-        if peer is None or peer.state is not PeerState.CATCHING_UP or peer.catch_up_position is None:
+        if (
+            peer is None
+            or peer.state is not PeerState.CATCHING_UP
+            or peer.catch_up_fetch_start_position is None
+        ):
             return []
         match reply:
-            case m.Chunks() if reply.after == peer.catch_up_position:
+            case m.Chunks() if reply.after == peer.catch_up_fetch_start_position:
                 return self._peer_catch_up.forward_chunks(peer, reply, chunks, now)
-            case m.PositionNotFound() if reply.after == peer.catch_up_position:
+            case m.PositionNotFound() if reply.after == peer.catch_up_fetch_start_position:
                 return self._on_position_not_found(peer, reply, now)
             case m.Chunks() | m.PositionNotFound():  # the reply to an earlier fetch
                 return []
             case _:
-                peer.record_failed_fetch()
+                peer.record_failed_catch_up_fetch()
                 return []
 
     def _on_position_not_found(
@@ -465,11 +476,11 @@ class Leader:
         compacted = lags and self._peer_catch_up.is_in_leader_log(
             reply.base, peer.chunk_window_start_at_last_fetch
         )
-        if peer.follower_member is None and (compacted or self._is_outside_chunk_window(reply.after)):
+        if peer.follower_member is None and (compacted or self._is_outside_in_memory_log(reply.after)):
             return self._drop_diverged_replica(peer)
         if peer.follower_member is not None and compacted and reply.start is not None:
             return self._peer_catch_up.send_new_log_base(peer, reply.start, now)
-        peer.record_failed_fetch()
+        peer.record_failed_catch_up_fetch()
         return []
 
     def _on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> Sequence[Effect]:
@@ -481,7 +492,7 @@ class Leader:
             wall_us=reply.wall_clock_us,
         )
         self.has_follower_low_on_space = self.has_follower_low_on_space or not reply.has_space
-        ordinal = self.chunk_window.ordinal_after(reply.position)
+        ordinal = self.chunk_window.chunk_ordinal_after_position(reply.position)
         if ordinal is None:
             peer.acked_position_while_lagging = reply.position
             return self._peer_catch_up.on_append_acknowledged(peer, reply, now)
@@ -519,7 +530,7 @@ class Leader:
         peer.record_reply(now)
         peer.conflicting_commit_position = None
         for position in (reply.tail, reply.committed):
-            ordinal = self.chunk_window.ordinal_after(position)
+            ordinal = self.chunk_window.chunk_ordinal_after_position(position)
             if ordinal is not None:
                 peer.start_streaming_from(ordinal, position)
                 return self._append_sender.send_pending_chunks(peer, now)
@@ -537,16 +548,16 @@ class Leader:
         self.has_follower_low_on_space = True
         if (
             peer.state is PeerState.CATCHING_UP
-            and peer.catch_up_position is not None
+            and peer.catch_up_fetch_start_position is not None
             and peer.was_message_sent_since_probe(reply.number)
         ):
-            return self._peer_catch_up.start_fetching_chunks(peer, peer.catch_up_position, now)
+            return self._peer_catch_up.start_fetching_chunks(peer, peer.catch_up_fetch_start_position, now)
         if peer.state is PeerState.STREAMING and peer.was_message_sent_since_probe(reply.number):
             return [self._append_sender.send_probe(peer, now)]
         return []
 
-    def _is_outside_chunk_window(self, position: Bookmark) -> bool:
-        return self.chunk_window.ordinal_after(position) is None
+    def _is_outside_in_memory_log(self, position: Bookmark) -> bool:
+        return self.chunk_window.chunk_ordinal_after_position(position) is None
 
     def _drop_diverged_replica(self, peer: PeerProgress) -> list[Effect]:
         del self.peers[peer.id]

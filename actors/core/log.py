@@ -10,9 +10,9 @@ import msgspec
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.log_effects import (
+    JournalWriteEffect,
     StoreChunk,
     StoreCommitPosition,
-    StoreEffect,
     StoreInitialMembers,
     StoreLogBase,
     StoreLogTruncation,
@@ -26,14 +26,14 @@ from raylite.policies.quorum import Members
 class UnindexedLogRange(msgspec.Struct, frozen=True):
     """A committed part of a follower's log that is still in the journal on disk, but no longer in the in-memory index.
 
-    Its chunks follow `preceding_log_base`, end at `end_position`, and are stored in the journal segments
-    `first_segment` to `last_segment`.
+    Its chunks follow `log_state_before_range`, end at `end_position`, and are stored in the journal segments
+    `first_journal_segment` to `last_journal_segment`.
     """
 
-    preceding_log_base: LogBase
+    log_state_before_range: LogBase
     end_position: Bookmark
-    first_segment: int
-    last_segment: int
+    first_journal_segment: int
+    last_journal_segment: int
 
 
 class StoredLog:
@@ -44,55 +44,62 @@ class StoredLog:
         unindexed_ranges: The committed ranges before the index.
         commit_position: The commit position. It lies within the index and never decreases. Entries up to it are never
             truncated.
-        segment_with_join_record: The journal segment that records the follower's join.
-        segment_with_base_record: The journal segment that records the log's base.
+        segment_recording_log_creation: The journal segment that records the follower's join.
+        segment_recording_log_start: The journal segment that records the log's base.
     """
 
     def __init__(self, index: LogIndex, committed: Bookmark | None = None, *, join_segment: int = 0) -> None:
         self.log_index, self.unindexed_ranges = index, list[UnindexedLogRange]()
         self.commit_position = committed or index.base_position
-        self.segment_with_join_record = self.segment_with_base_record = join_segment
+        self.segment_recording_log_creation = self.segment_recording_log_start = join_segment
 
     @property
     def base_position(self) -> Bookmark:
         """The position after which the log starts."""
         return (
-            self.unindexed_ranges[0].preceding_log_base.position
+            self.unindexed_ranges[0].log_state_before_range.position
             if self.unindexed_ranges
             else self.log_index.base_position
         )
 
     @property
-    def log_base_with_metadata(self) -> LogBase | None:
+    def log_start_with_metadata(self) -> LogBase | None:
         """The position after which the log starts, with its membership and epochs.
 
         None if the log has no members yet.
         """
         return (
-            self.unindexed_ranges[0].preceding_log_base
+            self.unindexed_ranges[0].log_state_before_range
             if self.unindexed_ranges
             else self.log_index.log_base_after_compacting(0)
         )
 
     @property
-    def oldest_segment(self) -> int | None:
+    def oldest_journal_segment_number(self) -> int | None:
         """The number of the journal segment with the log's first chunk, or None if the log has no chunks."""
         if self.unindexed_ranges:
-            return self.unindexed_ranges[0].first_segment
-        return self.log_index.record_locations[0].segment if self.log_index.record_locations else None
+            return self.unindexed_ranges[0].first_journal_segment
+        return (
+            self.log_index.chunk_journal_locations[0].segment
+            if self.log_index.chunk_journal_locations
+            else None
+        )
 
     def evict_index_before_segment(self, segment: int) -> None:
         """Drop from the in-memory index the committed chunks in journal segments before this one. They stay on disk."""
         index = self.log_index
-        if not index.record_locations or index.record_locations[0].segment >= segment:
+        if not index.chunk_journal_locations or index.chunk_journal_locations[0].segment >= segment:
             return
-        count = bisect_left(index.record_locations, segment, key=lambda location: location.segment)
+        count = bisect_left(index.chunk_journal_locations, segment, key=lambda location: location.segment)
         count = index.round_down_to_entry_end(count)
         while count and index.position_after_chunks(count).sequence > self.commit_position.sequence:
             count = index.round_down_to_entry_end(count - 1)
-        start, end = index.log_base_with_first_membership, index.log_base_after_compacting(count)
+        start, end = index.log_start_with_earliest_members, index.log_base_after_compacting(count)
         if count and start and end:
-            first, last = index.record_locations[0].segment, index.record_locations[count - 1].segment
+            first, last = (
+                index.chunk_journal_locations[0].segment,
+                index.chunk_journal_locations[count - 1].segment,
+            )
             self.unindexed_ranges.append(UnindexedLogRange(start, end.position, first, last))
             index.compact(count, end)
 
@@ -103,10 +110,10 @@ class StoredLog:
             or position.sequence > self.log_index.base_position.sequence
         ):
             return None
-        starts = ((part, part.preceding_log_base.position) for part in reversed(self.unindexed_ranges))
+        starts = ((part, part.log_state_before_range.position) for part in reversed(self.unindexed_ranges))
         return next((part for part, at in starts if at == position or at.sequence < position.sequence), None)
 
-    def bootstrap(self, members: Members, base: LogBase | None) -> list[StoreEffect]:
+    def bootstrap(self, members: Members, base: LogBase | None) -> list[JournalWriteEffect]:
         """Set the log's initial membership unless it already has one. With `base`, start the log after that entry.
 
         A follower that missed the bootstrap when the database was created may already have entries, which are kept.
@@ -114,13 +121,13 @@ class StoredLog:
         if self.log_index.members is not None:
             return []
         if base is not None:
-            return self.restart_after_entry(
+            return self.reset_to_start_after_entry(
                 base
             )  # one record stores both the base and the members, atomically
         self.log_index.set_initial_members(members)
         return [StoreInitialMembers(members)]
 
-    def restart_after_entry(self, base: LogBase) -> list[StoreEffect]:
+    def reset_to_start_after_entry(self, base: LogBase) -> list[JournalWriteEffect]:
         """Drop the log's entries, and make it start after the committed entry `base`.
 
         Does nothing if the log has that entry, or if its commit position is already at or beyond it.
@@ -130,10 +137,10 @@ class StoredLog:
             or self.commit_position.sequence >= base.position.sequence
         ):
             return []
-        self.set_base(base)
+        self.set_log_start(base)
         return [StoreLogBase(base)]
 
-    def compact(self, archived: Bookmark) -> list[StoreEffect]:
+    def compact(self, archived: Bookmark) -> list[JournalWriteEffect]:
         """Drop the entries up to `archived`, which cold storage has, but not beyond the local commit position.
 
         An unindexed range is dropped only as a whole, because the metadata of its entries is not in memory.
@@ -144,30 +151,30 @@ class StoredLog:
             passed = bisect_right(
                 self.unindexed_ranges,
                 end.sequence,
-                key=lambda part: part.preceding_log_base.position.sequence,
+                key=lambda part: part.log_state_before_range.position.sequence,
             )
-            base = self.unindexed_ranges[passed - 1].preceding_log_base if passed else None
+            base = self.unindexed_ranges[passed - 1].log_state_before_range if passed else None
         elif (
             count := self.log_index.count_chunks_through(end)
         ) is not None and self.log_index.round_down_to_entry_end(count) == count:
             base = self.log_index.log_base_after_compacting(count)
         if base is None or base.position == self.base_position:
             return []
-        self.set_base(base)
+        self.set_log_start(base)
         return [StoreLogBase(base)]
 
-    def set_base(self, base: LogBase) -> None:
+    def set_log_start(self, base: LogBase) -> None:
         """Make the log start after the entry `base`. Later entries are kept only if the log contains that entry."""
         count = self.log_index.count_chunks_through(base.position)
         if count is None and base.position.sequence <= self.log_index.base_position.sequence:
             passed = bisect_right(
                 self.unindexed_ranges,
                 base.position.sequence,
-                key=lambda part: part.preceding_log_base.position.sequence,
+                key=lambda part: part.log_state_before_range.position.sequence,
             )
             if passed:
                 self.unindexed_ranges[:passed] = [
-                    msgspec.structs.replace(self.unindexed_ranges[passed - 1], preceding_log_base=base)
+                    msgspec.structs.replace(self.unindexed_ranges[passed - 1], log_state_before_range=base)
                 ]
             return
         self.unindexed_ranges = []
@@ -186,12 +193,12 @@ class StoredLog:
 
     def append_chunks(
         self, start: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]
-    ) -> list[StoreEffect]:
+    ) -> list[JournalWriteEffect]:
         """Store `chunks` at index `start`, truncating a conflicting suffix.
 
         Raise `Corrupt` if that suffix is committed.
         """
-        index, effects = self.log_index, list[StoreEffect]()
+        index, effects = self.log_index, list[JournalWriteEffect]()
         kept = self._count_chunks_to_keep(start, chunks) if start < len(index.chunks) else start
         if kept < len(index.chunks):
             committed = index.count_chunks_through(self.commit_position)
@@ -222,7 +229,7 @@ class StoredLog:
                 return count
         return len(self.log_index.chunks)
 
-    def advance_commit(self, message: m.Append) -> list[StoreEffect]:
+    def advance_commit(self, message: m.Append) -> list[JournalWriteEffect]:
         """Advance the commit position towards the leader's, but only as far as the two logs are known to match.
 
         The append that was just stored shows how far they match.
@@ -231,13 +238,13 @@ class StoredLog:
         if committed.sequence <= self.commit_position.sequence:
             return []
         if committed.sequence >= message.position.sequence:  # otherwise this append covers that whole entry
-            committed = self._capped_commit_position(message)
+            committed = self._commit_position_capped_to_append(message)
             if committed.sequence <= self.commit_position.sequence:
                 return []
         self.commit_position = committed
         return [StoreCommitPosition(committed)]
 
-    def _capped_commit_position(self, message: m.Append) -> Bookmark:
+    def _commit_position_capped_to_append(self, message: m.Append) -> Bookmark:
         """Return the leader's commit position, capped at the last entry that is complete at the append's end.
 
         Only up to there is this log known to match the leader's.

@@ -67,7 +67,7 @@ class StoreDatabaseDeleted(msgspec.Struct, frozen=True):
     """
 
 
-StoreEffect = (
+JournalWriteEffect = (
     StoreChunk
     | StorePromisedEpoch
     | StoreLogTruncation

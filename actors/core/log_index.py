@@ -16,10 +16,10 @@ from raylite.policies.quorum import Members
 def record_epoch_start(epochs: list[tuple[int, int]], position: Bookmark) -> None:
     """Add `position` to the epoch table as the first entry of a new epoch. Evict the oldest epochs above the limit."""
     epochs.append((position.epoch, position.sequence))
-    del epochs[: -limits.MAX_EPOCH_TABLE_ENTRIES]
+    del epochs[: -limits.MAX_KEPT_EPOCH_START_POSITIONS]
 
 
-class RecordLocation(msgspec.Struct, frozen=True, gc=False):
+class JournalRecordLocation(msgspec.Struct, frozen=True, gc=False):
     """The location of a record in the journal: its segment number, and its offset and size in bytes."""
 
     segment: int
@@ -32,7 +32,7 @@ class LogIndex:
 
     Only the last entry can be incomplete, and `last_entry_position` excludes it. The arguments `members`, `epochs` and
     `base_us` describe the log up to the base (see `LogBase`). The caller that stores the chunks fills in
-    `record_locations`.
+    `chunk_journal_locations`.
     """
 
     def __init__(
@@ -46,9 +46,9 @@ class LogIndex:
     ) -> None:
         self.base_position, self._base_timestamp_us = base, base_us
         self.chunks: list[Chunk] = []
-        self.record_locations: list[RecordLocation] = []
+        self.chunk_journal_locations: list[JournalRecordLocation] = []
         self._chunks_in_complete_entries = self._compacted_chunk_count = 0
-        self._chunk_ordinal_after_digest: dict[bytes, int] = {base.digest: 0}
+        self._chunk_count_by_position_digest: dict[bytes, int] = {base.digest: 0}
         self._membership_history: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
         self.epoch_table: list[tuple[int, int]] = list(epochs)
         for chunk in chunks:
@@ -69,7 +69,7 @@ class LogIndex:
     @property
     def last_entry_timestamp_us(self) -> int:
         """The timestamp of the entry at `last_entry_position`, or 0 if the log has never had an entry."""
-        return self._timestamp_us_after_chunks(self._chunks_in_complete_entries)
+        return self._timestamp_us_of_nth_chunk(self._chunks_in_complete_entries)
 
     @property
     def members(self) -> Members | None:
@@ -89,7 +89,7 @@ class LogIndex:
 
     def count_chunks_through(self, position: Bookmark) -> int | None:
         """Return the number of chunks up to and including `position`, or None if it is not in this index."""
-        end = self._chunk_ordinal_after_digest.get(position.digest)
+        end = self._chunk_count_by_position_digest.get(position.digest)
         return None if end is None else end - self._compacted_chunk_count
 
     def round_down_to_entry_end(self, count: int) -> int:
@@ -108,10 +108,10 @@ class LogIndex:
         if members is None:
             return None
         epochs = tuple(epoch for epoch in self.epoch_table if epoch[1] <= position.sequence)
-        return LogBase(position, members, epochs, self._timestamp_us_after_chunks(count))
+        return LogBase(position, members, epochs, self._timestamp_us_of_nth_chunk(count))
 
     @property
-    def log_base_with_first_membership(self) -> LogBase | None:
+    def log_start_with_earliest_members(self) -> LogBase | None:
         """The entry after which this index starts, with its membership and epochs.
 
         If the membership at that entry is unknown, the first membership in the log is used.
@@ -120,7 +120,7 @@ class LogIndex:
             LogBase(self.base_position, self._membership_history[0][1]) if self._membership_history else None
         )
 
-    def _timestamp_us_after_chunks(self, count: int) -> int:
+    def _timestamp_us_of_nth_chunk(self, count: int) -> int:
         return self.chunks[count - 1].unix_time_us if count else self._base_timestamp_us
 
     def append(self, chunk: Chunk) -> None:
@@ -144,7 +144,7 @@ class LogIndex:
             )
         self.chunks.append(chunk)
         count = len(self.chunks)
-        self._chunk_ordinal_after_digest[position.digest] = count + self._compacted_chunk_count
+        self._chunk_count_by_position_digest[position.digest] = count + self._compacted_chunk_count
         if chunk.is_last_in_entry:
             self._chunks_in_complete_entries = count
             if chunk.new_members is not None:
@@ -155,8 +155,8 @@ class LogIndex:
     def compact(self, count: int, base: LogBase) -> None:
         """Drop the first `count` chunks from the index. `base` is their last entry, after which it then starts."""
         for position in (self.base_position, *(chunk.position for chunk in self.chunks[: count - 1])):
-            del self._chunk_ordinal_after_digest[position.digest]
-        del self.chunks[:count], self.record_locations[:count]
+            del self._chunk_count_by_position_digest[position.digest]
+        del self.chunks[:count], self.chunk_journal_locations[:count]
         self._compacted_chunk_count += count
         self._chunks_in_complete_entries -= count
         self.base_position, self._base_timestamp_us = base.position, base.entry_unix_time_us
@@ -166,8 +166,8 @@ class LogIndex:
     def truncate(self, count: int) -> None:
         """Truncate the index to its first `count` chunks."""
         for chunk in self.chunks[count:]:
-            del self._chunk_ordinal_after_digest[chunk.position.digest]
-        del self.chunks[count:], self.record_locations[count:]
+            del self._chunk_count_by_position_digest[chunk.position.digest]
+        del self.chunks[count:], self.chunk_journal_locations[count:]
         self._chunks_in_complete_entries = self.round_down_to_entry_end(count)
         while self._membership_history and self._membership_history[-1][0] >= count:
             self._membership_history.pop()
@@ -190,7 +190,7 @@ class LogBase(msgspec.Struct, frozen=True, array_like=True):
     epoch_table: tuple[tuple[int, int], ...] = ()
     entry_unix_time_us: int = 0
 
-    def advanced_past_chunks(self, chunks: Sequence[Chunk]) -> LogBase:
+    def after_compacting_chunks(self, chunks: Sequence[Chunk]) -> LogBase:
         """Return the log's new start position and metadata, once these chunks are dropped from its front.
 
         They must directly follow this base, and end with a complete entry.

@@ -57,7 +57,7 @@ class OnDemandPeerProgress(PeerProgress):
         if self.last_reply_at <= since:
             self._awaiting_reply_since = min(self._awaiting_reply_since, since)
 
-    def presume_alive(self) -> None:
+    def stop_counting_as_silent(self) -> None:
         """Stop counting this peer as silent, because it answers the heartbeats of the primary's host process.
 
         Does nothing if a message to the peer is still unanswered, or if the peer has no log.
@@ -84,9 +84,9 @@ class OnDemandPeerProgress(PeerProgress):
 
 
 class _OnDemandHeartbeatVoters(Voters):
-    def _make_peer(self, member: Member, now: float) -> PeerProgress:
+    def _make_follower_progress(self, member: Member, now: float) -> PeerProgress:
         return OnDemandPeerProgress(
-            super()._make_peer(member, now).id, member, self._chunk_window.start_position, now
+            super()._make_follower_progress(member, now).id, member, self._chunk_window.start_position, now
         )
 
 
@@ -116,7 +116,7 @@ class OnDemandHeartbeatLeader(Leader):
         """
         return self.is_changing_members or any(
             (peer.has_no_log and peer.is_connected)
-            or (peer.is_responsive(now) and self._peer_needs_messages(peer))
+            or (peer.is_responsive(now) and self._has_pending_work_for_peer(peer))
             for peer in self.peers.values()
         )
 
@@ -124,9 +124,9 @@ class OnDemandHeartbeatLeader(Leader):
         """Start a round of heartbeats if the lease has lapsed or is about to."""
         if now >= self._renew_lease_at:
             self._renew_lease_at = self.voters.lease_expires_at() - LEASE_RENEWAL_MARGIN_SECONDS
-        return self.contact_followers(now) if now >= self._renew_lease_at else []
+        return self.send_due_heartbeats_and_probes(now) if now >= self._renew_lease_at else []
 
-    def contact_followers(self, now: float) -> list[Effect]:
+    def send_due_heartbeats_and_probes(self, now: float) -> list[Effect]:
         """Send a heartbeat or probe to each follower that has had none recently. Start timing out disconnected ones."""
         self.start_follower_connect_timeouts(now)
         effects: list[Effect] = []
@@ -173,9 +173,11 @@ class OnDemandHeartbeatLeader(Leader):
         return effects
 
     def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
-        return peer.is_heartbeat_due(now) and peer.is_responsive(now) and self._peer_needs_messages(peer)
+        return (
+            peer.is_heartbeat_due(now) and peer.is_responsive(now) and self._has_pending_work_for_peer(peer)
+        )
 
-    def _peer_needs_messages(self, peer: PeerProgress) -> bool:
+    def _has_pending_work_for_peer(self, peer: PeerProgress) -> bool:
         """Return whether the peer owes a reply, lacks an entry or the commit position, or is short of disk space."""
         if isinstance(peer, OnDemandPeerProgress) and peer.is_awaiting_reply:
             return True

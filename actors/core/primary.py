@@ -21,7 +21,7 @@ from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.gate import QueryGate, Respond, ResponseAwaitingCommit
+from raylite.actors.core.gate import QueryGate, ResponseAwaitingCommit, SendQueryResponse
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader, ProposeMembers
 from raylite.actors.core.on_demand import OnDemandHeartbeatLeader
@@ -54,7 +54,7 @@ class BeginEpoch(msgspec.Struct, frozen=True):
     adopted: take.AdoptedLog
 
 
-class StartReplay(msgspec.Struct, frozen=True):
+class ReplayLogIntoDatabase(msgspec.Struct, frozen=True):
     """An effect: apply the log to the database file, up to the committed entry at `position`.
 
     Call `PrimaryStateMachine.on_replay_finished` afterwards.
@@ -63,7 +63,7 @@ class StartReplay(msgspec.Struct, frozen=True):
     position: Bookmark
 
 
-Effect = lead.Effect | take.SendPromiseRequest | BeginEpoch | StartReplay | Respond
+Effect = lead.Effect | take.SendPromiseRequest | BeginEpoch | ReplayLogIntoDatabase | SendQueryResponse
 
 
 class PrimaryStateMachine:
@@ -84,7 +84,7 @@ class PrimaryStateMachine:
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
         on_demand: bool = False,
     ) -> None:
-        self.has_on_demand_heartbeats = on_demand
+        self.omits_periodic_heartbeats = on_demand
         self.database_id, self.name, self.directory_id = database, name, directory
         self.phase = PrimaryPhase.TAKING_OVER
         self._flow_limits = bounds
@@ -130,31 +130,31 @@ class PrimaryStateMachine:
             return False
         if self.phase is not PrimaryPhase.OPEN or not isinstance(self.leader, OnDemandHeartbeatLeader):
             return True
-        return (self.query_gate is not None and self.query_gate.has_held_responses) or self.leader.needs_tick(
-            now
-        )
+        return (
+            self.query_gate is not None and self.query_gate.has_unreleased_responses
+        ) or self.leader.needs_tick(now)
 
     # Events of an on-demand primary. They have no effect on one that sends periodic heartbeats.
 
     def renew_lease_if_due(self, now: float) -> list[Effect]:
         """Renew the lease if it has lapsed or is about to. Call this when a read arrives or a query is rejected."""
-        leader = self._on_demand_heartbeat_leader()
+        leader = self._active_leader_if_on_demand()
         return [*leader.renew_lease_if_due(now)] if leader else []
 
-    def contact_followers(self, now: float) -> list[Effect]:
+    def send_due_heartbeats_and_probes(self, now: float) -> list[Effect]:
         """Send a heartbeat or probe to each follower that has had none recently, because a follower may need repair.
 
         Does nothing if this primary sends periodic heartbeats.
         """
-        leader = self._on_demand_heartbeat_leader()
-        return [*leader.contact_followers(now)] if leader else []
+        leader = self._active_leader_if_on_demand()
+        return [*leader.send_due_heartbeats_and_probes(now)] if leader else []
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
         """Send the commit position to the peers that lack it. Call this before compacting the followers' logs.
 
         Disconnected followers start to count as silent. Does nothing if this primary sends periodic heartbeats.
         """
-        leader = self._on_demand_heartbeat_leader()
+        leader = self._active_leader_if_on_demand()
         if leader is None:
             return []
         leader.start_follower_connect_timeouts(now)
@@ -162,17 +162,17 @@ class PrimaryStateMachine:
 
     def on_follower_silent(self, name: str, since: float) -> None:
         """Record that a follower has not answered the heartbeats of this primary's host process since `since`."""
-        leader = self._on_demand_heartbeat_leader()
+        leader = self._active_leader_if_on_demand()
         for peer in leader.peer_progress_by_follower_name(name) if leader else ():
             peer.count_as_silent_since(since)
 
     def on_follower_responsive(self, name: str) -> None:
         """Record that a follower answers the heartbeats of this primary's host process."""
-        leader = self._on_demand_heartbeat_leader()
+        leader = self._active_leader_if_on_demand()
         for peer in leader.peer_progress_by_follower_name(name) if leader else ():
-            peer.presume_alive()
+            peer.stop_counting_as_silent()
 
-    def _on_demand_heartbeat_leader(self) -> OnDemandHeartbeatLeader | None:
+    def _active_leader_if_on_demand(self) -> OnDemandHeartbeatLeader | None:
         return (
             self.leader
             if isinstance(self.leader, OnDemandHeartbeatLeader) and self.phase is not PrimaryPhase.OVER
@@ -195,7 +195,7 @@ class PrimaryStateMachine:
             if reported.tail == adopted.tail
         }
         for peer in sorted(self._connected_peer_ids):
-            if self.has_on_demand_heartbeats and peer in matching and peer in self.leader.peers:
+            if self.omits_periodic_heartbeats and peer in matching and peer in self.leader.peers:
                 self.leader.peers[peer].start_streaming_from(0, adopted.tail)
             else:
                 probes += self.leader.on_follower_connected(peer, now)
@@ -332,7 +332,7 @@ class PrimaryStateMachine:
         if (
             self.phase is not PrimaryPhase.COMMITTING
             or self.leader is None
-            or not self.leader.is_adopted_log_unavailable(now)
+            or not self.leader.is_log_chosen_at_election_unavailable(now)
         ):
             self._adopted_log_unavailable_since = math.inf
         else:
@@ -369,7 +369,7 @@ class PrimaryStateMachine:
         )
         is_lacking = not self.log_history.reaches_position(
             commit_position
-        ) or self.log_history.contradicts_commit(commit_position)
+        ) or self.log_history.conflicts_with_committed_entry(commit_position)
         return commit_position if is_newest and is_lacking else None
 
     def _make_takeover(self, members: Members, jitter: float) -> take.Takeover:
@@ -378,7 +378,7 @@ class PrimaryStateMachine:
         )
 
     def _make_leader(self, adopted: take.AdoptedLog, now: float) -> lead.Leader:
-        kind = OnDemandHeartbeatLeader if self.has_on_demand_heartbeats else lead.Leader
+        kind = OnDemandHeartbeatLeader if self.omits_periodic_heartbeats else lead.Leader
         return kind(self.database_id, adopted, now, self._flow_limits)
 
     def _make_query_gate(self, leader: lead.Leader, history: LogHistory) -> QueryGate:
@@ -399,7 +399,7 @@ class PrimaryStateMachine:
                 carried += self._stop_and_fail_responses()
             elif isinstance(effect, lead.Committed) and self.phase is PrimaryPhase.COMMITTING:
                 self.phase = PrimaryPhase.REPLAYING
-                carried.append(StartReplay(effect.position))
+                carried.append(ReplayLogIntoDatabase(effect.position))
             elif isinstance(effect, lead.Committed) and self.query_gate:
                 carried += self.query_gate.on_committed(effect.position, now)
         if self.query_gate and self.query_gate.responses_awaiting_lease:

@@ -71,8 +71,8 @@ class PeerProgress:
         self.min_non_stale_message_number = 0
         self.last_reply_at = now
         self.lease_started_at = float("-inf")
-        self.catch_up_position: Bookmark | None = None
-        self.last_forwarded_position: Bookmark | None = None
+        self.catch_up_fetch_start_position: Bookmark | None = None
+        self.last_catch_up_position_sent: Bookmark | None = None
         self._last_sent_at = float("-inf")
         self._inflight_messages: deque[tuple[int, int, float]] = deque()
         self._inflight_bytes = 0
@@ -88,7 +88,7 @@ class PeerProgress:
         """Whether the leader has a connection to this peer."""
         return self.state is not PeerState.DISCONNECTED
 
-    def can_send(self, inflight_bytes: int) -> bool:
+    def can_send_chunks(self, inflight_bytes: int) -> bool:
         """Return whether the peer is streaming, has disk space and has less than `inflight_bytes` unacknowledged.
 
         The next chunk's size does not count, so even a chunk above that limit can be sent.
@@ -133,7 +133,7 @@ class PeerProgress:
         )
         return idle and now - self._last_sent_at >= HEARTBEAT_SECONDS
 
-    def should_retry_fetch(self) -> bool:
+    def should_retry_catch_up_fetch(self) -> bool:
         """Return whether to retry a failed read, from another follower, of the chunks that this lagging peer lacks."""
         return (
             self.state is PeerState.CATCHING_UP and self._has_catch_up_fetch_failed and not self.is_disk_full
@@ -145,14 +145,14 @@ class PeerProgress:
         `acked_position_while_lagging` is also cleared, because a restarted peer drops an incomplete entry.
         """
         self.acked_position_while_lagging = None
-        self._reset(PeerState.DISCONNECTED)
+        self._reset_to_state(PeerState.DISCONNECTED)
 
     def start_probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
         """Enter the PROBING state, in which the leader waits to learn where the peer's log ends.
 
         Message `number` asks whether the peer holds the log up to `position`, which is at chunk ordinal `end`.
         """
-        self._reset(PeerState.PROBING)
+        self._reset_to_state(PeerState.PROBING)
         self.next_chunk_ordinal, self.position_before_next_chunk = end, position
         self.min_non_stale_message_number, self._last_sent_at = number, now
 
@@ -163,19 +163,19 @@ class PeerProgress:
             ordinal,
             position,
         )
-        self.catch_up_position = self.last_forwarded_position = None
+        self.catch_up_fetch_start_position = self.last_catch_up_position_sent = None
 
     def start_catch_up(self, after: Bookmark, now: float) -> None:
         """Enter the CATCHING_UP state, in which the chunks after position `after` are read from another follower."""
-        self._reset(PeerState.CATCHING_UP)
-        self.catch_up_position, self._last_sent_at = after, now
+        self._reset_to_state(PeerState.CATCHING_UP)
+        self.catch_up_fetch_start_position, self._last_sent_at = after, now
 
-    def stop_replication_for_conflict(self, committed: Bookmark) -> None:
+    def stop_replicating_diverged_log(self, committed: Bookmark) -> None:
         """Stop sending entries to, and reading them from, a follower that committed an entry the leader lacks."""
-        self._reset(PeerState.PROBING if self.is_connected else PeerState.DISCONNECTED)
+        self._reset_to_state(PeerState.PROBING if self.is_connected else PeerState.DISCONNECTED)
         self.conflicting_commit_position, self.acked_chunk_ordinal = committed, -1
 
-    def record_failed_fetch(self) -> None:
+    def record_failed_catch_up_fetch(self) -> None:
         """Record that reading this peer's missing chunks from another follower failed.
 
         The next tick retries the read.
@@ -188,9 +188,9 @@ class PeerProgress:
         self._inflight_bytes += size
         self._last_sent_at = now
 
-    def record_forwarded_chunks(self, number: int, position: Bookmark, now: float) -> None:
+    def record_catch_up_chunks_sent(self, number: int, position: Bookmark, now: float) -> None:
         """Record that chunks read from another follower were sent to this peer, up to `position`."""
-        self.last_forwarded_position, self.min_non_stale_message_number, self._last_sent_at = (
+        self.last_catch_up_position_sent, self.min_non_stale_message_number, self._last_sent_at = (
             position,
             number,
             now,
@@ -222,9 +222,9 @@ class PeerProgress:
         """Record that the peer replied, with any kind of message, and so is alive."""
         self.last_reply_at, self.has_no_log = now, False
 
-    def _reset(self, state: PeerState) -> None:
+    def _reset_to_state(self, state: PeerState) -> None:
         self.state = state
         self._inflight_messages.clear()
         self._inflight_bytes = 0
         self._has_catch_up_fetch_failed = False
-        self.catch_up_position = self.last_forwarded_position = None
+        self.catch_up_fetch_start_position = self.last_catch_up_position_sent = None

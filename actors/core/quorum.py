@@ -36,10 +36,10 @@ class Voters:
         """Start tracking the replication progress of each of these followers that is not tracked yet."""
         for member in members:
             if member not in self._followers:
-                peer = self._make_peer(member, now)
+                peer = self._make_follower_progress(member, now)
                 self._followers[member] = self._peers[peer.id] = peer
 
-    def _make_peer(self, member: Member, now: float) -> PeerProgress:
+    def _make_follower_progress(self, member: Member, now: float) -> PeerProgress:
         return PeerProgress(follower_peer_id(member), member, self._chunk_window.start_position, now)
 
     def drop_former_members(self, newcomers: Iterable[Member]) -> None:
@@ -60,7 +60,7 @@ class Voters:
         Until then a quorum rejects any new primary, even one with a different lease setting.
         """
         return (
-            highest_value_reached_by_quorum(self._quorum_sets(), self._lease_started_at)
+            highest_value_reached_by_quorum(self._member_sets_needing_quorum(), self._lease_started_at)
             + MIN_LEASE_SECONDS
             - limits.LEASE_CLOCK_DRIFT_SECONDS
         )
@@ -97,7 +97,7 @@ class Voters:
         """Return whether a responsive quorum has enough disk space for new writes."""
         return self._has_responsive_quorum_where(lambda peer: not peer.has_low_disk_space, now)
 
-    def can_quorum_append(self, now: float) -> bool:
+    def has_quorum_accepting_appends(self, now: float) -> bool:
         """Return whether a quorum of followers has replied recently and is not rejecting appends for a full disk."""
         return self._has_responsive_quorum_where(lambda peer: not peer.is_disk_full, now)
 
@@ -114,9 +114,9 @@ class Voters:
         chosen = [
             member for member, peer in self._followers.items() if peer.is_responsive(now) and fits(peer)
         ]
-        return is_quorum(self._quorum_sets(), chosen)
+        return is_quorum(self._member_sets_needing_quorum(), chosen)
 
-    def _quorum_sets(self) -> Members:
+    def _member_sets_needing_quorum(self) -> Members:
         """Return the member sets that must each have a quorum for the lease to hold and for queries to be admitted."""
         return self.members
 
@@ -132,13 +132,13 @@ class CommitIndex:
         position: The end of the newest committed entry. It never decreases. Until the first commit of this epoch, it is
             the position learned during takeover.
         quorum_acked_chunk_ordinal: A quorum has stored all chunks below this ordinal, which may be inside an entry.
-        last_advanced_at: When `quorum_acked_chunk_ordinal` last advanced.
+        quorum_ack_advanced_at: When `quorum_acked_chunk_ordinal` last advanced.
     """
 
     def __init__(self, window: ChunkWindow, voters: Voters, position: Bookmark, now: float) -> None:
         self._chunk_window, self._voters = window, voters
         self.position, self.committed_chunk_ordinal = position, 0
-        self.last_advanced_at = now
+        self.quorum_ack_advanced_at = now
         self.quorum_acked_chunk_ordinal = 0
 
     def advance(self, now: float) -> bool:
@@ -149,7 +149,7 @@ class CommitIndex:
         )
         if ordinal <= former:
             return False
-        self.quorum_acked_chunk_ordinal, self.last_advanced_at = ordinal, now
+        self.quorum_acked_chunk_ordinal, self.quorum_ack_advanced_at = ordinal, now
         while not (chunk := self._chunk_window.chunk_at(ordinal - 1)).is_last_in_entry:
             ordinal -= 1
             if ordinal == former:  # an earlier call has handled every entry that ends by here

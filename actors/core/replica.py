@@ -7,7 +7,12 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, check_end_position, common_prefix_length, parse_chunks_metadata
+from raylite.actors.core.chunk import (
+    Chunk,
+    check_chunks_end_at_position,
+    common_prefix_length,
+    parse_chunks_metadata,
+)
 from raylite.actors.core.history import LogHistory
 from raylite.policies.bookmark import Bookmark
 
@@ -82,7 +87,7 @@ class ReplicaLog:
         if message.epoch < self.epoch:
             return [ReplyToLeader(m.StaleEpoch(self.database, message.number, self.epoch))]
         chunks = self.parse_chunks(message.previous, message.chunks)
-        check_end_position(chunks, message.position)
+        check_chunks_end_at_position(chunks, message.position)
         self.epoch = message.epoch
         if message.epochs:
             self.log_history.merge_epoch_table(message.epochs)
@@ -97,7 +102,7 @@ class ReplicaLog:
             ReplyToLeader(m.Appended(self.database, message.number, message.epoch, message.position)),
         ]
 
-    def on_diverged(self, message: m.Diverged) -> list[Effect]:
+    def on_log_diverged(self, message: m.Diverged) -> list[Effect]:
         """Handle a leader's report that its log lacks the newest entry that this replica's readers can see."""
         if message.epoch < self.epoch:
             return []

@@ -40,7 +40,7 @@ class ReplicationFlowLimits(msgspec.Struct, frozen=True):
     chunk_window_bytes: int = limits.IN_MEMORY_LOG_BYTES
     max_append_bytes: int = limits.MAX_APPEND_MESSAGE_BYTES
     max_inflight_bytes: int = limits.MAX_INFLIGHT_BYTES_PER_PEER
-    max_chunks_withheld_from_replicas: int = limits.REPLICA_EARLY_SEND_THRESHOLD_CHUNKS
+    max_chunks_withheld_from_replicas: int = limits.MAX_CHUNKS_WITHHELD_FROM_REPLICAS
 
 
 DEFAULT_FLOW_LIMITS = ReplicationFlowLimits()
@@ -69,7 +69,7 @@ class AppendSender:
             > self._flow_limits.max_chunks_withheld_from_replicas
         )
         limit = self._chunk_window.end_ordinal if ahead else self._commit_index.committed_chunk_ordinal
-        while peer.next_chunk_ordinal < limit and peer.can_send(self._flow_limits.max_inflight_bytes):
+        while peer.next_chunk_ordinal < limit and peer.can_send_chunks(self._flow_limits.max_inflight_bytes):
             first, previous = peer.next_chunk_ordinal, peer.position_before_next_chunk
             end, last = first + 1, self._chunk_window.chunk_at(first)
             size = last.size_bytes
@@ -82,7 +82,7 @@ class AppendSender:
             self.last_message_number += 1
             peer.record_send(self.last_message_number, size, now)
             peer.next_chunk_ordinal, peer.position_before_next_chunk = end, last.position
-            commit_position = peer.sent_commit_position = self._commit_position_for(peer, end)
+            commit_position = peer.sent_commit_position = self._commit_position_to_send(peer, end)
             appends.append(
                 SendAppend(
                     peer.id, self.last_message_number, previous, first, end, last.position, commit_position
@@ -99,9 +99,13 @@ class AppendSender:
         self.last_message_number += 1
         peer.record_send(self.last_message_number, 0, now)
         position = (
-            peer.position_before_next_chunk if peer.catch_up_position is None else peer.catch_up_position
+            peer.position_before_next_chunk
+            if peer.catch_up_fetch_start_position is None
+            else peer.catch_up_fetch_start_position
         )
-        commit_position = peer.sent_commit_position = self._commit_position_for(peer, peer.next_chunk_ordinal)
+        commit_position = peer.sent_commit_position = self._commit_position_to_send(
+            peer, peer.next_chunk_ordinal
+        )
         return SendAppend(
             peer.id,
             self.last_message_number,
@@ -115,14 +119,16 @@ class AppendSender:
     def send_probe(self, peer: PeerProgress, now: float) -> SendAppend:
         """Return an empty append whose reply shows whether the peer holds the leader's whole log."""
         end = self._chunk_window.end_ordinal
-        peer.start_probe(end, self._chunk_window.position_before(end), self.last_message_number + 1, now)
+        peer.start_probe(
+            end, self._chunk_window.position_before_chunk(end), self.last_message_number + 1, now
+        )
         return self.send_heartbeat(peer, now)
 
-    def _commit_position_for(self, peer: PeerProgress, end: int) -> Bookmark:
+    def _commit_position_to_send(self, peer: PeerProgress, end: int) -> Bookmark:
         """Return the commit position to send in an append whose chunks end at ordinal `end`.
 
         For a replica, it is capped at the last complete entry up to `end`.
         """
         if peer.follower_member is not None or end >= self._commit_index.committed_chunk_ordinal:
             return self._commit_index.position
-        return self._chunk_window.position_before(self._chunk_window.round_down_to_entry_end(end))
+        return self._chunk_window.position_before_chunk(self._chunk_window.round_down_to_entry_end(end))

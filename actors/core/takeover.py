@@ -70,9 +70,9 @@ class Takeover:
 
     Attributes:
         awaited_members: The absent members that the takeover waits for. Empty if the promises suffice.
-        awaits_min_adoptable_position: Set by a caller that will call `set_min_adoptable_position` once members are
+        is_min_log_position_pending: Set by a caller that will call `set_min_adoptable_position` once members are
             awaited.
-        conflicting_followers: The followers that have committed a different history from the best log.
+        followers_with_diverged_log: The followers that have committed a different history from the best log.
     """
 
     def __init__(
@@ -93,24 +93,24 @@ class Takeover:
         self.database, self.members, self.directory_id = database, members, directory
         self.epoch = 0
         self.promises: dict[Member, m.Promised] = {}
-        self._clock_offsets_us: dict[Member, int] = {}
+        self._follower_clock_offsets_us: dict[Member, int] = {}
         self.adopted_log: AdoptedLog | None = None
         self._highest_seen_epoch = 0
         self._last_message_number = 0
         self._retry_jitter_fraction = jitter
         # A follower defers its answer until the old lease expires, so asking again sooner is useless.
         self._promise_resend_seconds = 2 * lease_seconds
-        self._is_first_rejection = True
+        self._has_never_been_rejected = True
         self._next_attempt_at = 0.0
         self._next_promise_request_at = 0.0
         self.awaited_members: tuple[Member, ...] = ()
-        self.conflicting_followers: tuple[Member, ...] = ()
-        self.awaits_min_adoptable_position = False
+        self.followers_with_diverged_log: tuple[Member, ...] = ()
+        self.is_min_log_position_pending = False
         self.min_adoptable_log_position: Bookmark | None = None
         self._members_without_log: set[Member] = set()
         self._members_promised_in_any_attempt: set[Member] = set()
         self._latest_follower_restart_at = -math.inf
-        self._member_wait_deadline: float | None = None
+        self._absent_member_wait_deadline: float | None = None
         self._absent_member_wait_stage = _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
 
     @property
@@ -130,7 +130,7 @@ class Takeover:
             for one in self.promises.values()
         )
 
-    def start_above_epoch(self, epoch: int) -> None:
+    def propose_only_above_epoch(self, epoch: int) -> None:
         """Propose only epochs above `epoch`, which is known to be used, so that the first attempt is not rejected."""
         self._highest_seen_epoch = max(self._highest_seen_epoch, epoch)
 
@@ -139,7 +139,7 @@ class Takeover:
 
         None sets no such condition.
         """
-        self.min_adoptable_log_position, self.awaits_min_adoptable_position = committed, False
+        self.min_adoptable_log_position, self.is_min_log_position_pending = committed, False
 
     def adopt_log_if_member_wait_over(self, now: float) -> AdoptedLog | None:
         """Choose and return the newest follower log to continue, if the wait for members that have not replied is over.
@@ -153,7 +153,7 @@ class Takeover:
         if self.adopted_log is not None:
             return []
         if self.epoch <= self._highest_seen_epoch and now >= self._next_attempt_at:
-            self._start_attempt(now)
+            self._propose_next_epoch(now)
         if self.epoch <= self._highest_seen_epoch or now < self._next_promise_request_at:
             return []
         self._next_promise_request_at = now + self._promise_resend_seconds
@@ -190,7 +190,7 @@ class Takeover:
             case m.Promised() if reply.epoch == self.epoch:
                 self.promises[member] = reply
                 if reply.wall_clock_us:
-                    self._clock_offsets_us[member] = reply.wall_clock_us - int(now * 1e6)
+                    self._follower_clock_offsets_us[member] = reply.wall_clock_us - int(now * 1e6)
                 if reply.seconds_since_log_recovery is not None:
                     self._latest_follower_restart_at = max(
                         self._latest_follower_restart_at, now - reply.seconds_since_log_recovery
@@ -203,10 +203,10 @@ class Takeover:
                 pass
         return None
 
-    def _start_attempt(self, now: float) -> None:
+    def _propose_next_epoch(self, now: float) -> None:
         self.epoch = self._highest_seen_epoch + 1
-        self.promises, self._clock_offsets_us = {}, {}
-        self.awaited_members, self._member_wait_deadline = (), None
+        self.promises, self._follower_clock_offsets_us = {}, {}
+        self.awaited_members, self._absent_member_wait_deadline = (), None
         self._next_promise_request_at = now
 
     def _request_promise(self, member: Member) -> SendPromiseRequest:
@@ -220,9 +220,11 @@ class Takeover:
         if promised > self._highest_seen_epoch:
             self._highest_seen_epoch = promised
             self._next_attempt_at = (
-                now if self._is_first_rejection else now + RETRY_DELAY_SECONDS * self._retry_jitter_fraction
+                now
+                if self._has_never_been_rejected
+                else now + RETRY_DELAY_SECONDS * self._retry_jitter_fraction
             )
-            self._is_first_rejection = False
+            self._has_never_been_rejected = False
 
     def _try_adopt_log(self, now: float) -> AdoptedLog | None:
         source, best = max(
@@ -233,7 +235,9 @@ class Takeover:
             ),
         )
         supporters = self._followers_compatible_with_log(best)
-        self.conflicting_followers = tuple(member for member in self.promises if member not in supporters)
+        self.followers_with_diverged_log = tuple(
+            member for member in self.promises if member not in supporters
+        )
         if best.members != self.members:
             newest = best.members
             if any(member not in self.members.all_members for member in newest.all_members):
@@ -250,7 +254,7 @@ class Takeover:
         self.awaited_members = self._find_awaited_members()
         if self.awaited_members and not self._may_adopt_without_absent_members(now):
             return None
-        clocks = sorted(self._clock_offsets_us.values())
+        clocks = sorted(self._follower_clock_offsets_us.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
         self.adopted_log = AdoptedLog(
             self.epoch, best.tail, committed, source, self.members, best.epochs, best.tail_time_us, clock_us
@@ -286,12 +290,12 @@ class Takeover:
         """
         match self._absent_member_wait_stage:
             case _AbsentMemberWaitStage.WAITING_FOR_MEMBERS:
-                if self._member_wait_deadline is None:
-                    self._member_wait_deadline = max(
+                if self._absent_member_wait_deadline is None:
+                    self._absent_member_wait_deadline = max(
                         now + limits.MIN_FOLLOWER_WAIT_AFTER_RESTART_SECONDS,
                         self._latest_follower_restart_at + limits.RESTART_WAIT_SECONDS,
                     )
-                if now >= self._member_wait_deadline and not self.awaits_min_adoptable_position:
+                if now >= self._absent_member_wait_deadline and not self.is_min_log_position_pending:
                     # Ask again: the evidence may come from a primary that took over after these promises.
                     self._absent_member_wait_stage, self._highest_seen_epoch = (
                         _AbsentMemberWaitStage.WAITING_FOR_ADOPTABLE_LOG,
@@ -301,17 +305,17 @@ class Takeover:
                 if not self.is_blocked_on_absent_members:
                     # A restored follower has forgotten its promises, so this epoch may have been used before. A gap
                     # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.
-                    least, most = limits.MIN_TAKEOVER_EPOCH_JUMP, limits.MAX_TAKEOVER_EPOCH_JUMP
+                    least, most = limits.MIN_EPOCHS_SKIPPED_ON_TAKEOVER, limits.MAX_EPOCHS_SKIPPED_ON_TAKEOVER
                     self._absent_member_wait_stage, self._highest_seen_epoch = (
                         _AbsentMemberWaitStage.FINISHED,
                         self.epoch + least + int((most - least) * self._retry_jitter_fraction),
                     )
             case _AbsentMemberWaitStage.FINISHED:
-                if self._member_wait_deadline is None:
-                    self._member_wait_deadline = now + limits.RESTART_WAIT_SECONDS
+                if self._absent_member_wait_deadline is None:
+                    self._absent_member_wait_deadline = now + limits.RESTART_WAIT_SECONDS
                 # A member that promised in an earlier attempt is only slower, and may hold the longest log.
                 is_over = (
-                    now >= self._member_wait_deadline
+                    now >= self._absent_member_wait_deadline
                     or self._members_promised_in_any_attempt.isdisjoint(self.awaited_members)
                 )
                 return is_over and not self.is_blocked_on_absent_members

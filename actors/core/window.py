@@ -44,7 +44,7 @@ class ChunkWindow:
         """Return the chunks with ordinals `first` to `end - 1`."""
         return [self._chunks[ordinal - self.first_ordinal] for ordinal in range(first, end)]
 
-    def position_before(self, ordinal: int) -> Bookmark:
+    def position_before_chunk(self, ordinal: int) -> Bookmark:
         """Return the log position just before the chunk with this ordinal."""
         return (
             self._chunks[ordinal - 1 - self.first_ordinal].position
@@ -52,7 +52,7 @@ class ChunkWindow:
             else self.start_position
         )
 
-    def ordinal_after(self, position: Bookmark) -> int | None:
+    def chunk_ordinal_after_position(self, position: Bookmark) -> int | None:
         """Return the ordinal of the chunk after `position`, or None if the position is outside the window."""
         return self._ordinals_by_digest.get(position.digest)
 

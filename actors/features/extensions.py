@@ -6,14 +6,14 @@ from typing import Final
 
 from raylite.actors.features.feed.recorder import ChangeRecorder
 from raylite.actors.features.vectors.extension import VectorExtension
-from raylite.actors.features.vectors.functions import VectorFunctions
+from raylite.actors.features.vectors.functions import VectorSqlFunctions
 from raylite.actors.sqlite.engine import ExtensionFactories
 
-WRITER_EXTENSIONS: Final[ExtensionFactories] = (ChangeRecorder, VectorExtension)
+WRITE_CONNECTION_EXTENSIONS: Final[ExtensionFactories] = (ChangeRecorder, VectorExtension)
 """The engine extensions of the write connection.
 
 The change feed comes first, so that it sees the schema after the vector indexes have adapted to it.
 """
 
-READER_EXTENSIONS: Final[ExtensionFactories] = (VectorFunctions,)
+READ_CONNECTION_EXTENSIONS: Final[ExtensionFactories] = (VectorSqlFunctions,)
 """The engine extensions of every connection that reads a user's database, or checks its integrity."""

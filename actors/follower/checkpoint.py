@@ -23,12 +23,12 @@ from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.quorum import Members
-from raylite.policies.versions import check_stored_version
+from raylite.policies.versions import check_stored_format_version
 
 CHECKPOINT_FILE_NAME = "checkpoint"
 _TEMPORARY_FILE_NAME = "checkpoint.new"
-_MAGIC = b"RLJC"
-_VERSION = 1
+_CHECKPOINT_FILE_MAGIC = b"RLJC"
+_CHECKPOINT_FORMAT_VERSION = 1
 _FILE_HEADER_STRUCT = struct.Struct(">4sB3xI")
 _PREALLOCATION_MARGIN_BYTES = 64 << 10
 """The space that is reserved for the next checkpoint, in addition to twice the size of the current one."""
@@ -96,11 +96,11 @@ def make_checkpoint_entry(state: PersistentLogState, first: int) -> CheckpointEn
     No chunk of the log may be in an older segment.
     """
     stored, awaited = state.stored_log, ReplayStartRecord.OLDEST_REMAINING_RECORD
-    if stored.segment_with_join_record >= first:
+    if stored.segment_recording_log_creation >= first:
         awaited = ReplayStartRecord.FOLLOWER_JOINED_RECORD
-    elif stored.segment_with_base_record >= first and not state.is_discarded_as_corrupt:
+    elif stored.segment_recording_log_start >= first and not state.is_discarded_as_corrupt:
         awaited = ReplayStartRecord.LOG_BASE_RECORD
-    start = stored.log_base_with_metadata
+    start = stored.log_start_with_metadata
     position, members = stored.base_position, start.members if start else None
     epochs, time_us = (start.epoch_table, start.entry_unix_time_us) if start else ((), 0)
     return CheckpointEntry(
@@ -109,7 +109,7 @@ def make_checkpoint_entry(state: PersistentLogState, first: int) -> CheckpointEn
     )  # fmt: skip
 
 
-def make_tombstone(database: str) -> CheckpointEntry:
+def make_deleted_database_entry(database: str) -> CheckpointEntry:
     """Return the checkpoint entry of a deleted database, which records only that it stays deleted."""
     return CheckpointEntry(
         database,
@@ -153,7 +153,7 @@ class CheckpointBuilder:
     def mark_database_deleted(self, database: str) -> None:
         """Replace a database's entry with a tombstone."""
         self._changed_logs.pop(database, None)
-        self._encode_entry(make_tombstone(database))
+        self._encode_entry(make_deleted_database_entry(database))
 
     def build(self, first: int) -> EncodedCheckpoint:
         """Return a checkpoint that replaces the journal segments before number `first`, which must never decrease."""
@@ -187,7 +187,7 @@ def write(files: FileSystem, directory: Path, checkpoint: Checkpoint | EncodedCh
     files.sync_directory(directory)
 
 
-def reserve_space(files: FileSystem, directory: Path) -> None:
+def preallocate_next_checkpoint(files: FileSystem, directory: Path) -> None:
     """Preallocate the next checkpoint file if possible. On a full disk, only a checkpoint can free space."""
     size = _PREALLOCATION_MARGIN_BYTES
     if CHECKPOINT_FILE_NAME in files.list_directory(directory):
@@ -221,7 +221,12 @@ def read(files: FileSystem, directory: Path) -> Checkpoint | None:
 def encode(checkpoint: Checkpoint | EncodedCheckpoint) -> bytes:
     """Return the contents of the checkpoint file, with its header."""
     payload = msgspec.msgpack.encode(checkpoint)
-    return _FILE_HEADER_STRUCT.pack(_MAGIC, _VERSION, _checksum(_VERSION, payload)) + payload
+    return (
+        _FILE_HEADER_STRUCT.pack(
+            _CHECKPOINT_FILE_MAGIC, _CHECKPOINT_FORMAT_VERSION, _checksum(_CHECKPOINT_FORMAT_VERSION, payload)
+        )
+        + payload
+    )
 
 
 def _checksum(version: int, payload: bytes) -> int:
@@ -243,13 +248,13 @@ def decode(data: bytes) -> Checkpoint:
         )
     magic, version, checksum = _FILE_HEADER_STRUCT.unpack_from(data)
     payload = data[_FILE_HEADER_STRUCT.size :]
-    if magic != _MAGIC or _checksum(version, payload) != checksum:
+    if magic != _CHECKPOINT_FILE_MAGIC or _checksum(version, payload) != checksum:
         raise Corrupt(
             "the checkpoint file of a follower's journal",
             "header",
             "unexpected magic number or checksum mismatch",
         )
-    check_stored_version("a journal checkpoint", version, _VERSION)
+    check_stored_format_version("a journal checkpoint", version, _CHECKPOINT_FORMAT_VERSION)
     try:
         return msgspec.msgpack.decode(payload, type=Checkpoint)
     except (ValueError, RecursionError) as error:

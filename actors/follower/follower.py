@@ -29,7 +29,7 @@ from raylite.actors.storage.directory import (
 )
 from raylite.actors.storage.files import FileSystem
 from raylite.actors.storage.mounts import network_file_system_type, network_file_system_warning
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
@@ -82,7 +82,7 @@ class Follower(ActorService):
             asyncio.Lock(),
             "",
         )
-        self.spawn(self._open_journal_and_run())
+        self.spawn(self._open_journal_and_serve())
 
     async def endpoint(self) -> Endpoint:
         """Return the follower's address, once the journal is open or the first attempt to open it has failed."""
@@ -99,13 +99,13 @@ class Follower(ActorService):
 
     async def check_event_loop_health(self, pid: int) -> progress.EventLoopHealth:
         """Return whether the event loop of the process `pid` on this node is stalled, and its CPU time."""
-        return await progress.observe_event_loop(pid)
+        return await progress.probe_event_loop_health(pid)
 
     # Requests
 
     def handle_request(
-        self, connection: Connection | None, payload: Payload
-    ) -> Payload | Awaitable[Payload | None] | None:
+        self, connection: Connection | None, payload: WireMessage
+    ) -> WireMessage | Awaitable[WireMessage | None] | None:
         """Handle a replication message. Messages are handled in order of arrival.
 
         Until the journal is open, this raises `Unreachable` or the error that keeps it closed, such as `StorageFull`.
@@ -130,7 +130,7 @@ class Follower(ActorService):
             case _:
                 return self._log_store.receive(payload)
 
-    async def _compact_log(self, logs: LogStore, payload: m.Compact) -> Payload | None:
+    async def _compact_log(self, logs: LogStore, payload: m.Compact) -> WireMessage | None:
         """Compact a log, after checking that this node can read cold storage. Raise if it cannot."""
         # One check at a time, because it may hang. The others wait: a hibernating primary asks only once.
         try:
@@ -141,14 +141,14 @@ class Follower(ActorService):
             raise Unreachable(self.name, reason) from None
         try:
             if boottime() >= self._next_cold_storage_check_at:
-                await self._check_cold_storage(payload.database)
+                await self._check_cold_storage_readable(payload.database)
         finally:
             self._cold_storage_check_lock.release()
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
-        return await _await_reply(logs.receive(payload))
+        return await _await_reply_if_deferred(logs.receive(payload))
 
-    async def _check_cold_storage(self, database: str) -> None:
+    async def _check_cold_storage_readable(self, database: str) -> None:
         """Raise if this node cannot read the system's cold storage, and record the problem for `status`."""
         settings = self.settings
         try:
@@ -158,14 +158,14 @@ class Follower(ActorService):
             raise
         self._cold_storage_problem, self._next_cold_storage_check_at = (
             "",
-            boottime() + limits.COMPACTION_DELAY_SECONDS,
+            boottime() + limits.LOG_COMPACTION_DELAY_SECONDS,
         )
 
     async def _remove_database_files_then_reply(
-        self, database: str, reply: Payload | DeferredReply[Payload]
-    ) -> Payload:
+        self, database: str, reply: WireMessage | DeferredReply[WireMessage]
+    ) -> WireMessage:
         """Delete a dropped database's files on this node, then reply. Reply `NoSuchLog` while they are in use."""
-        answer = await _await_reply(reply)
+        answer = await _await_reply_if_deferred(reply)
         if isinstance(answer, m.Dropped):
             try:
                 await threads.run_in_thread(
@@ -178,7 +178,7 @@ class Follower(ActorService):
 
     # The journal
 
-    async def _open_journal_and_run(self) -> None:
+    async def _open_journal_and_serve(self) -> None:
         """Open the journal, retrying while the disk is full, and then run the follower's periodic tasks.
 
         Everything recovered from the journal is durable. The journal is never opened if its directory has another
@@ -206,7 +206,7 @@ class Follower(ActorService):
         self._journal_open_error = None
         self._journal_open_attempted_event.set()
         self.spawn(self._report_silent_primaries(self._log_store))
-        self.spawn(self._remove_unused_directories())
+        self.spawn(self._remove_unused_database_copies())
         if self.settings.cold:  # without cold storage, no log is ever compacted
             self.spawn(self._drop_obsolete_logs(self._log_store))
         await self._run_tick_loop(self._log_store)
@@ -266,7 +266,7 @@ class Follower(ActorService):
 
         No primary compacts these logs, so they would pin all later segments until the disk is full.
         """
-        seconds = limits.MEMBERSHIP_CHECK_SECONDS
+        seconds = limits.IDLE_LOG_MEMBERSHIP_CHECK_SECONDS
         while True:
             await asyncio.sleep(seconds / 4)
             leaderless = logs.leaderless_databases(boottime(), seconds)
@@ -280,15 +280,15 @@ class Follower(ActorService):
                     ) in await self.environment.peers.internal_registry_proxy().find_former_memberships(
                         self.name, asked
                     ):
-                        history = await asyncio.to_thread(self._read_archived_history, database)
+                        history = await asyncio.to_thread(self._read_cold_storage_log_history, database)
                         if logs.is_leaderless(database, boottime(), seconds):
                             logs.drop_obsolete_log(database, history)
                 await asyncio.sleep(_MEMBERSHIP_CHECK_PAUSE_SECONDS)
 
-    def _read_archived_history(self, database: str) -> LogHistory | None:
+    def _read_cold_storage_log_history(self, database: str) -> LogHistory | None:
         return read_archived_history(open_archive(self.settings.cold, self.settings.system_id, database))
 
-    async def _remove_unused_directories(self) -> None:
+    async def _remove_unused_database_copies(self) -> None:
         """Periodically delete the unused files of former primaries and replicas, so that they do not fill the disk."""
         leftovers = UnusedDirectoryCleaner(self.data_subdirectory("databases"))
         while True:
@@ -322,7 +322,7 @@ class Follower(ActorService):
             f"{commit_position} that the database lacks. Run `raylite resolve NAME` to save the follower's state as a "
             "SQLite file"
             for database, commit_position in (
-                self._log_store.conflicting_commits.items() if self._log_store else ()
+                self._log_store.diverged_commits_by_database.items() if self._log_store else ()
             )
         ]
         problems = (*conflicts, *damaged, *unseen, *self._disk_space_problems(), *self.listen_port_errors())
@@ -348,5 +348,5 @@ def _describe_journal_problem(error: Error) -> str:
     return f"the journal cannot be opened: {error.summary}. {advice}"
 
 
-async def _await_reply(answer: Payload | DeferredReply[Payload]) -> Payload:
+async def _await_reply_if_deferred(answer: WireMessage | DeferredReply[WireMessage]) -> WireMessage:
     return await answer if isinstance(answer, asyncio.Future) else answer

@@ -17,7 +17,7 @@ from itertools import groupby
 from pathlib import Path
 
 from raylite.actors.core.log import StoredLog, UnindexedLogRange
-from raylite.actors.core.log_index import RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower import quarantine
 from raylite.actors.follower import segment as segments
@@ -30,7 +30,7 @@ from raylite.actors.follower.checkpoint import (
 from raylite.actors.follower.ownership import JournalOwner, claim_journal_directory
 from raylite.actors.follower.records import (
     ENCODED_LOG_POSITION_BYTES,
-    SALT_BYTES,
+    SEGMENT_SALT_BYTES,
     SYNC_MARK_RECORD,
     JournalRecord,
     RecordKind,
@@ -53,7 +53,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
 from raylite.policies.limits import DIRECTORY_LOCK_WAIT_SECONDS, SEGMENT_BYTES
 
-DISK_FULL_RESERVE_DIVISOR = 64
+SEGMENT_TO_RESERVED_SPACE_RATIO = 64
 """The last 1/64 of a journal segment is reserved for small writes and compaction, in case the disk fills up."""
 MAX_WRITE_BYTES_ON_FULL_DISK = 1024
 """The largest batch of records that may use the space which each segment reserves for a full disk."""
@@ -61,7 +61,7 @@ MAX_WRITE_BYTES_ON_FULL_DISK = 1024
 
 def new_segment_salt() -> bytes:
     """Return a random salt for a new journal segment. Its records carry the salt, which tells them from stale data."""
-    return machine.current_machine.secure_random_bytes(SALT_BYTES)
+    return machine.current_machine.secure_random_bytes(SEGMENT_SALT_BYTES)
 
 
 class Journal:
@@ -91,10 +91,10 @@ class Journal:
         self.oldest_segment = min(recovery.salts_by_segment)
         self._file_system, self._directory, self._lock_descriptor = files, directory, lock
         self._salts_by_segment, self._current_segment = recovery.salts_by_segment, current
-        self._segment_bytes, self._make_salt = segment_bytes, salt
+        self._segment_bytes, self._make_segment_salt = segment_bytes, salt
         self.newest_segment, self.has_space = current.header.number, True
         self._is_next_segment_preallocated = False
-        self._cached_log_range_scan: tuple[UnindexedLogRange, StoredLog] | None = None
+        self._last_scanned_range_and_index: tuple[UnindexedLogRange, StoredLog] | None = None
         self._failure_reason = ""
         self.fsync_count, self.total_fsync_seconds = 0, 0.0
 
@@ -128,11 +128,11 @@ class Journal:
             )
             log_checkpoint.remove_segments(files, directory, recovery.superseded_segment_paths)
             if new_segment.previous_segment_number:
-                _free_unused_space(files, directory, new_segment)
+                _truncate_previous_segment(files, directory, new_segment)
             if recovery.found_corruption:  # before the new segment records that logs are discarded
                 quarantine.quarantine_journal_files(files, directory)
-            current = _create_first_segment(files, directory, new_segment, segment_bytes)
-            log_checkpoint.reserve_space(files, directory)
+            current = _create_segment_after_recovery(files, directory, new_segment, segment_bytes)
+            log_checkpoint.preallocate_next_checkpoint(files, directory)
             undo.pop_all()
         return cls(
             files,
@@ -170,7 +170,7 @@ class Journal:
         if self._failure_reason:
             raise StorageFailed(str(self._directory), self._failure_reason)
         kept = (
-            self._current_segment.capacity_bytes // DISK_FULL_RESERVE_DIVISOR
+            self._current_segment.capacity_bytes // SEGMENT_TO_RESERVED_SPACE_RATIO
             if size > MAX_WRITE_BYTES_ON_FULL_DISK and not for_compaction
             else 0
         )
@@ -178,7 +178,7 @@ class Journal:
             with self._mark_broken_on_error("journal write failed"):
                 self._rotate_segment(size)
 
-    def write(self, records: Sequence[JournalRecord]) -> list[RecordLocation]:
+    def write(self, records: Sequence[JournalRecord]) -> list[JournalRecordLocation]:
         """Append records and return their locations.
 
         They are durable after the next `sync`.
@@ -237,11 +237,11 @@ class Journal:
             self._current_segment.capacity_bytes - self._current_segment.end_offset < self._segment_bytes // 4
         )
 
-    def read_chunk(self, location: RecordLocation) -> bytes:
+    def read_chunk(self, location: JournalRecordLocation) -> bytes:
         """Return the encoded chunk at this location. Raise `Corrupt` if it differs from what was written."""
         return self.read_chunks([location])[0]
 
-    def read_chunks(self, locations: Sequence[RecordLocation]) -> list[bytes]:
+    def read_chunks(self, locations: Sequence[JournalRecordLocation]) -> list[bytes]:
         """Return the encoded chunks at these locations. Raise `Corrupt` if any differs from what was written."""
         found: list[bytes] = []
         for segment, group in groupby(locations, key=lambda location: location.segment):
@@ -257,23 +257,23 @@ class Journal:
         Returns None if the range does not contain `after`. This scans all segments of the range, unless the previous
         call used the same range. Only one thread may call it at a time. It raises `Corrupt` like `read_chunks`.
         """
-        if self._cached_log_range_scan is None or self._cached_log_range_scan[0] is not part:
-            self._cached_log_range_scan = None
+        if self._last_scanned_range_and_index is None or self._last_scanned_range_and_index[0] is not part:
+            self._last_scanned_range_and_index = None
             try:
-                self._cached_log_range_scan = part, self._scan_unindexed_range(database, part)
+                self._last_scanned_range_and_index = part, self._rebuild_index_for_log_range(database, part)
             except FileNotFoundError as error:
                 raise Corrupt(
                     "a follower's journal",
-                    f"segments {part.first_segment} to {part.last_segment}",
+                    f"segments {part.first_journal_segment} to {part.last_journal_segment}",
                     "a segment file is missing",
                 ) from error
-        log = self._cached_log_range_scan[1]
+        log = self._last_scanned_range_and_index[1]
         chosen = log.chunk_slice_after(after, limit)
-        return None if chosen is None else self.read_chunks(log.log_index.record_locations[chosen])
+        return None if chosen is None else self.read_chunks(log.log_index.chunk_journal_locations[chosen])
 
-    def _scan_unindexed_range(self, database: str, part: UnindexedLogRange) -> StoredLog:
+    def _rebuild_index_for_log_range(self, database: str, part: UnindexedLogRange) -> StoredLog:
         """Rebuild the index of an old part of a database's log from its journal records, including truncations."""
-        base, some = part.preceding_log_base, "an incarnation"
+        base, some = part.log_state_before_range, "an incarnation"
         state = RecoveredLog.from_checkpoint(
             CheckpointEntry(
                 database, some, 0, base.position, base.members, base.epoch_table, base.entry_unix_time_us,
@@ -281,7 +281,7 @@ class Journal:
                 False
             )
         )  # fmt: skip
-        for number in range(part.first_segment, part.last_segment + 1):
+        for number in range(part.first_journal_segment, part.last_journal_segment + 1):
             following = read_segment_header(self._file_system, self._directory, number + 1)
             for item in scan_segment(
                 self._file_system, self._directory, number, following
@@ -290,7 +290,9 @@ class Journal:
                     state.replay_record(
                         item.header.kind,
                         item.payload,
-                        RecordLocation(number, item.start_offset, item.header.end_offset - item.start_offset),
+                        JournalRecordLocation(
+                            number, item.start_offset, item.header.end_offset - item.start_offset
+                        ),
                     )
         end = state.stored_log.log_index.count_chunks_through(part.end_position)
         if end is None:
@@ -318,7 +320,7 @@ class Journal:
                 if number in self._salts_by_segment
             ]
             log_checkpoint.remove_segments(self._file_system, self._directory, paths)
-            log_checkpoint.reserve_space(self._file_system, self._directory)
+            log_checkpoint.preallocate_next_checkpoint(self._file_system, self._directory)
         self.oldest_segment = checkpoint.first_segment
 
     def close(self) -> None:
@@ -339,7 +341,11 @@ class Journal:
         if old.synced_offset < old.end_offset:
             old.sync()
         header = SegmentHeader(
-            old.header.number + 1, self._make_salt(), old.header.number, old.end_offset, old.database_count
+            old.header.number + 1,
+            self._make_segment_salt(),
+            old.header.number,
+            old.end_offset,
+            old.database_count,
         )
         needed = max(self._segment_bytes, FIRST_RECORD_OFFSET + size + SYNC_MARK_RECORD.size_bytes)
         try:
@@ -352,7 +358,7 @@ class Journal:
         self.newest_segment, self.has_space, self._is_next_segment_preallocated = header.number, True, False
         old.close()
 
-    def _read_chunk_record(self, descriptor: int, location: RecordLocation) -> bytes:
+    def _read_chunk_record(self, descriptor: int, location: JournalRecordLocation) -> bytes:
         data = memoryview(self._file_system.pread(descriptor, location.size_bytes, location.offset))
         head = decode_record_header(data, 0, location.offset, self._salts_by_segment[location.segment])
         if head is None or head.kind != RecordKind.CHUNK or head.end_offset - head.start_offset != len(data):
@@ -395,11 +401,11 @@ class Journal:
         return StorageFailed(str(self._directory), self._failure_reason)
 
 
-def _corrupt_record_error(location: RecordLocation, reason: str) -> Corrupt:
+def _corrupt_record_error(location: JournalRecordLocation, reason: str) -> Corrupt:
     return Corrupt("a follower's journal", f"segment {location.segment} offset {location.offset}", reason)
 
 
-def _create_first_segment(
+def _create_segment_after_recovery(
     files: FileSystem, directory: Path, new_segment: SegmentToCreate, segment_bytes: int
 ) -> WritableSegment:
     """Durably create the first segment after recovery. On a full disk it is smaller, so that reads still work."""
@@ -411,7 +417,7 @@ def _create_first_segment(
     return WritableSegment(files, descriptor, new_segment.header, set(new_segment.database_ids))
 
 
-def _free_unused_space(files: FileSystem, directory: Path, new_segment: SegmentToCreate) -> None:
+def _truncate_previous_segment(files: FileSystem, directory: Path, new_segment: SegmentToCreate) -> None:
     """Free the preallocated space after the last valid record of the previous segment, which is now read-only."""
     descriptor = files.open(segments.segment_path(directory, new_segment.previous_segment_number))
     try:

@@ -39,7 +39,7 @@ from raylite.actors.follower.records import (
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.service.service import SpawnTask
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import DeferredReply, WriteBatcher
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, initial_bookmark
@@ -54,7 +54,7 @@ from raylite.policies.query import error_to_failure
 
 FatalDiskErrorCallback = Callable[[BaseException], None]
 """A function that ends the process after a disk failure, so that recovery can find out which writes were stored."""
-_REPLY_EFFECT_TYPES = (core.SendReply, core.ReadChunksAtKnownLocations, core.ScanJournalForChunks)
+_REPLY_EFFECT_TYPES = (core.SendReply, core.ReadChunksAtJournalOffsets, core.ScanJournalForChunks)
 _MAX_NON_CHUNK_RECORDS_PER_REQUEST = 4
 """The maximum number of records that a request writes in addition to its chunks."""
 
@@ -66,13 +66,13 @@ class LogStore:
     `_databases_with_deferred_promise` lists the databases with a deferred promise, so that a tick skips all others.
     `_deleted_databases` lists deleted databases.
 
-    Most logs are idle, so periodic work never scans `_logs`. It uses `_segment_pins`, `_checkpoint_builder` and three
+    Most logs are idle, so periodic work never scans `_logs_by_database`. It uses `_journal_segment_pins`, `_checkpoint_builder` and three
     subsets: `_logs_with_in_memory_index` has every log with chunks in memory, `_logs_expecting_heartbeats` every log
-    that expects heartbeats, and `_corrupt_logs_by_id` every discarded log.
+    that expects heartbeats, and `_corrupt_logs_by_database` every discarded log.
 
     Attributes:
         disk_full_error: The latest out-of-space error, or None once there is space again.
-        conflicting_commits: The commit positions of the logs that `drop_obsolete_log` has kept, by database.
+        diverged_commits_by_database: The commit positions of the logs that `drop_obsolete_log` has kept, by database.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class LogStore:
     ) -> None:
         """Start with the logs that the journal recovered from disk, all of which are durable."""
         self.disk_full_error: Error | None = None
-        self.journal, self._spawn_task, self._on_fatal_error, self._write_batcher = (
+        self.journal, self._spawn_task, self._on_fatal_error, self._socket_write_batcher = (
             journal,
             spawn,
             crash,
@@ -94,7 +94,7 @@ class LogStore:
         )
         self._fatal_error: Error | None = None
         self._lease_seconds = lease_seconds
-        self._logs = {
+        self._logs_by_database = {
             database: core.FollowerLog(
                 database,
                 found.incarnation,
@@ -113,27 +113,27 @@ class LogStore:
         }
         journal.recovered_logs.clear()
         self._logs_with_in_memory_index = {
-            name: log for name, log in self._logs.items() if log.log_index.record_locations
+            name: log for name, log in self._logs_by_database.items() if log.log_index.chunk_journal_locations
         }
-        self._corrupt_logs_by_id = {
-            name: log for name, log in self._logs.items() if log.is_discarded_as_corrupt
+        self._corrupt_logs_by_database = {
+            name: log for name, log in self._logs_by_database.items() if log.is_discarded_as_corrupt
         }
         self._logs_expecting_heartbeats: dict[str, core.FollowerLog] = {}
-        self._segment_pins, self._checkpoint_builder = SegmentPins(), CheckpointBuilder()
-        for log in self._logs.values():
+        self._journal_segment_pins, self._checkpoint_builder = SegmentPins(), CheckpointBuilder()
+        for log in self._logs_by_database.values():
             self._on_log_changed(log)
         for database in self._deleted_databases:
             self._checkpoint_builder.mark_database_deleted(database)
         self._checkpoint_builder.build(
             journal.oldest_segment
         )  # later, encoding all entries would delay requests
-        self.conflicting_commits: dict[str, Bookmark] = {}
+        self.diverged_commits_by_database: dict[str, Bookmark] = {}
         self._databases_with_deferred_promise: set[str] = set()
-        self._replies_awaiting_fsync: list[tuple[DeferredReply[Payload], Payload]] = []
+        self._replies_awaiting_fsync: list[tuple[DeferredReply[WireMessage], WireMessage]] = []
         self._loop = asyncio.get_running_loop()
         self._is_group_commit_scheduled = self._has_written_since_tick = False
         self._newest_segment_at_last_tick, self._may_have_deletable_segments = journal.newest_segment, True
-        self._next_segment_deletion_at = self._next_preallocation_at = 0.0
+        self._next_segment_deletion_at = self._next_segment_preallocation_at = 0.0
         self._segment_scan_lock = asyncio.Lock()
 
     @property
@@ -144,12 +144,12 @@ class LogStore:
     @property
     def log_count(self) -> int:
         """The number of databases that have a log on this follower."""
-        return len(self._logs)
+        return len(self._logs_by_database)
 
     @property
     def corrupt_database_ids(self) -> list[str]:
         """The ids of the databases whose logs were discarded as corrupt."""
-        return [*self._corrupt_logs_by_id]
+        return [*self._corrupt_logs_by_database]
 
     def databases_with_silent_primary(self, now: float, seconds: float) -> list[str]:
         """Return the ids of the databases whose primary's lease expired at least `seconds` ago."""
@@ -159,7 +159,7 @@ class LogStore:
         return [
             name
             for name, log in self._logs_expecting_heartbeats.items()
-            if log.lease_overdue_seconds(now) >= seconds
+            if log.seconds_since_lease_expired(now) >= seconds
         ]
 
     def leaderless_databases(self, now: float, seconds: float) -> list[str]:
@@ -170,10 +170,11 @@ class LogStore:
         return [
             database
             for database in chain(
-                sorted(self._corrupt_logs_by_id),
-                self._segment_pins.databases_needing_older_segments(self.journal.newest_segment),
+                sorted(self._corrupt_logs_by_database),
+                self._journal_segment_pins.databases_needing_older_segments(self.journal.newest_segment),
             )
-            if self.is_leaderless(database, now, seconds) and database not in self.conflicting_commits
+            if self.is_leaderless(database, now, seconds)
+            and database not in self.diverged_commits_by_database
         ]
 
     def drop_obsolete_log(self, database: str, history: LogHistory | None = None) -> None:
@@ -181,9 +182,9 @@ class LogStore:
 
         A log with committed entries that the database's `history` lacks is kept instead.
         """
-        log = self._logs[database]
+        log = self._logs_by_database[database]
         if history is not None and log.has_diverged_from(history):
-            self.conflicting_commits[database] = log.commit_position
+            self.diverged_commits_by_database[database] = log.commit_position
             return
         self.journal.reserve_space(MAX_WRITE_BYTES_ON_FULL_DISK)
         self._create_empty_log(database)
@@ -197,7 +198,7 @@ class LogStore:
         lacking = (
             name
             for (name, incarnation), committed in zip(payload.expected_incarnations, positions, strict=False)
-            if (log := self._logs.get(name)) is None
+            if (log := self._logs_by_database.get(name)) is None
             or log.is_discarded_as_corrupt
             or log.incarnation != incarnation
             or committed not in (None, log.commit_position)
@@ -206,18 +207,18 @@ class LogStore:
 
     def is_leaderless(self, database: str, now: float, seconds: float) -> bool:
         """Return whether the database has a log here that has had no leader for `seconds`."""
-        log = self._logs.get(database)
+        log = self._logs_by_database.get(database)
         return log is not None and log.leaderless_seconds(now) >= seconds
 
-    def receive(self, payload: m.FollowerRequest) -> Payload | DeferredReply[Payload]:
+    def receive(self, payload: m.FollowerRequest) -> WireMessage | DeferredReply[WireMessage]:
         """Handle a replication message. The reply is sent after the next fsync.
 
         Raises `StorageFailed` if an I/O error has made the journal unusable.
         """
         if self._fatal_error is not None:
             raise self._fatal_error
-        log = self._logs.get(payload.database)
-        reply: DeferredReply[Payload] = DeferredReply(loop=self._loop)
+        log = self._logs_by_database.get(payload.database)
+        reply: DeferredReply[WireMessage] = DeferredReply(loop=self._loop)
         if log is None and (payload.database in self._deleted_databases or not isinstance(payload, m.Join)):
             self._queue_reply(
                 reply, self._reply_for_missing_log(payload)
@@ -235,14 +236,14 @@ class LogStore:
                         "there is no space for another segment file of the follower's journal",
                     )
                 )
-            if log is None or (isinstance(payload, m.Join) and log.needs_new_incarnation(payload)):
+            if log is None or (isinstance(payload, m.Join) and log.must_recreate_log_for_join(payload)):
                 self._queue_reply(reply, self._create_empty_log(payload.database))
             else:
                 log.has_disk_space, log.wall_clock_us = self.journal.has_space, wall_us()
                 self._apply_effects(log, log.receive(payload, reply, boottime()))
                 if isinstance(payload, m.Append) and not payload.on_demand:
                     self._logs_expecting_heartbeats[log.database] = log
-                elif isinstance(payload, m.Promise) and log.has_deferred_promise_request:
+                elif isinstance(payload, m.Promise) and log.has_promise_awaiting_lease_expiry:
                     self._databases_with_deferred_promise.add(log.database)
         except StorageFull as error:
             self.disk_full_error = error
@@ -252,7 +253,7 @@ class LogStore:
             raise
         return reply
 
-    def _reply_for_missing_log(self, payload: m.FollowerRequest) -> Payload:
+    def _reply_for_missing_log(self, payload: m.FollowerRequest) -> WireMessage:
         if isinstance(payload, m.Drop):
             return m.Dropped(payload.database)
         is_deleted = payload.database in self._deleted_databases
@@ -266,12 +267,12 @@ class LogStore:
         if self._fatal_error is not None:
             return
         for database in sorted(self._databases_with_deferred_promise):
-            log = self._logs[database]
+            log = self._logs_by_database[database]
             with suppress(StorageFull):  # the request stays deferred
                 self.journal.reserve_space(MAX_WRITE_BYTES_ON_FULL_DISK)
                 log.wall_clock_us = wall_us()
                 self._apply_effects(log, log.tick(now))
-            if not log.has_deferred_promise_request:
+            if not log.has_promise_awaiting_lease_expiry:
                 self._databases_with_deferred_promise.discard(database)
         if not self._has_written_since_tick:
             self.journal.write_sync_mark()
@@ -280,27 +281,27 @@ class LogStore:
             self._newest_segment_at_last_tick = self.journal.newest_segment
             for log in self._logs_with_in_memory_index.values():
                 log.stored_log.evict_index_before_segment(
-                    self._newest_segment_at_last_tick - limits.JOURNAL_INDEXED_SEGMENTS + 1
+                    self._newest_segment_at_last_tick - limits.JOURNAL_SEGMENTS_INDEXED_IN_MEMORY + 1
                 )
             self._logs_with_in_memory_index = {
                 name: log
                 for name, log in self._logs_with_in_memory_index.items()
-                if log.log_index.record_locations
+                if log.log_index.chunk_journal_locations
             }
-        if self.journal.has_space or now >= self._next_preallocation_at:
+        if self.journal.has_space or now >= self._next_segment_preallocation_at:
             self.journal.preallocate_segment_if_needed()
-            self._next_preallocation_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
+            self._next_segment_preallocation_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
             self.disk_full_error = None if self.journal.has_space else self.disk_full_error
         if self._may_have_deletable_segments and now >= self._next_segment_deletion_at:
             self._may_have_deletable_segments, self._next_segment_deletion_at = (
                 False,
                 now + limits.JOURNAL_CLEANUP_INTERVAL_SECONDS,
             )
-            self._delete_segments()
+            self._delete_unneeded_segments()
 
-    def _delete_segments(self) -> None:
+    def _delete_unneeded_segments(self) -> None:
         """Delete the segments that no log needs."""
-        first = self._segment_pins.oldest_needed_segment(self.journal.newest_segment)
+        first = self._journal_segment_pins.oldest_needed_segment(self.journal.newest_segment)
         if first > self.journal.oldest_segment:
             if self.journal.has_unsynced_records:
                 self.journal.sync()  # the checkpoint must not be ahead of the durable segments
@@ -310,7 +311,9 @@ class LogStore:
                 self._may_have_deletable_segments = True  # retry later, with a new checkpoint
 
     def _on_log_changed(self, log: core.FollowerLog) -> None:
-        self._segment_pins.set_oldest_segment(log.database, log.stored_log.oldest_segment)
+        self._journal_segment_pins.set_oldest_needed_segment(
+            log.database, log.stored_log.oldest_journal_segment_number
+        )
         self._checkpoint_builder.mark_log_changed(log)
 
     def close(self) -> None:
@@ -321,14 +324,14 @@ class LogStore:
     def _create_empty_log(self, database: str) -> m.Joined:
         """Create an empty log for the database under a new random incarnation id. It replaces any earlier log."""
         incarnation = token_hex(8)
-        self.conflicting_commits.pop(database, None)
+        self.diverged_commits_by_database.pop(database, None)
         (location,) = self.journal.write([JournalRecord(database, StoreFollowerJoined(incarnation))])
         self._untrack_log(database)
         held = StoredLog(LogIndex(initial_bookmark(database), None), join_segment=location.segment)
-        self._logs[database] = core.FollowerLog(
+        self._logs_by_database[database] = core.FollowerLog(
             database, incarnation, held, started=boottime(), lease_seconds=self._lease_seconds
         )
-        self._on_log_changed(self._logs[database])
+        self._on_log_changed(self._logs_by_database[database])
         self._may_have_deletable_segments = True
         return m.Joined(database, incarnation)
 
@@ -350,44 +353,44 @@ class LogStore:
                 records, locations = [], []  # an older commit position is still correct
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StoreChunk):
-                    log.stored_log.log_index.record_locations.append(location)
+                    log.stored_log.log_index.chunk_journal_locations.append(location)
                     self._logs_with_in_memory_index[log.database] = log
                 elif isinstance(record.change, StoreLogBase):
-                    log.stored_log.segment_with_base_record, self._may_have_deletable_segments = (
+                    log.stored_log.segment_recording_log_start, self._may_have_deletable_segments = (
                         location.segment,
                         True,
                     )
                 elif isinstance(record.change, StoreDatabaseDeleted | StoreLogDiscarded):
                     self._may_have_deletable_segments = True
-                    self._on_log_dropped_or_discarded(log)
+                    self._on_log_deleted_or_corrupt(log)
             if not log.is_database_deleted:
                 self._on_log_changed(log)
         for effect in effects:  # a failed write has raised above, so it sends no reply
             if isinstance(effect, core.SendReply):
-                self._queue_reply(cast("DeferredReply[Payload]", effect.reply_to), effect.message)
-            elif isinstance(effect, core.ReadChunksAtKnownLocations):
-                self._spawn_task(self._read_indexed_chunks(log, effect))
+                self._queue_reply(cast("DeferredReply[WireMessage]", effect.reply_to), effect.message)
+            elif isinstance(effect, core.ReadChunksAtJournalOffsets):
+                self._spawn_task(self._read_chunks_at_known_locations(log, effect))
             elif isinstance(effect, core.ScanJournalForChunks):
-                self._spawn_task(self._read_unindexed_chunks(log, effect))
+                self._spawn_task(self._scan_journal_for_chunks(log, effect))
 
-    def _on_log_dropped_or_discarded(self, log: core.FollowerLog) -> None:
+    def _on_log_deleted_or_corrupt(self, log: core.FollowerLog) -> None:
         """Replace the log of a deleted database with a tombstone, or list a discarded log as corrupt."""
         if not log.is_database_deleted:
-            self._corrupt_logs_by_id[log.database] = log
+            self._corrupt_logs_by_database[log.database] = log
         else:
             self._untrack_log(log.database)
-            del self._logs[log.database]
-            self.conflicting_commits.pop(log.database, None)
+            del self._logs_by_database[log.database]
+            self.diverged_commits_by_database.pop(log.database, None)
             self._databases_with_deferred_promise.discard(log.database)
             self._deleted_databases[log.database] = None
             self._checkpoint_builder.mark_database_deleted(log.database)
 
     def _untrack_log(self, database: str) -> None:
-        self._segment_pins.set_oldest_segment(database, None)
+        self._journal_segment_pins.set_oldest_needed_segment(database, None)
         for subset in (
             self._logs_with_in_memory_index,
             self._logs_expecting_heartbeats,
-            self._corrupt_logs_by_id,
+            self._corrupt_logs_by_database,
         ):
             subset.pop(database, None)
 
@@ -399,7 +402,7 @@ class LogStore:
         self._fatal_error = error
         self._on_fatal_error(error)
 
-    def _queue_reply(self, reply: DeferredReply[Payload], message: Payload) -> None:
+    def _queue_reply(self, reply: DeferredReply[WireMessage], message: WireMessage) -> None:
         """Queue a reply, to be sent after the journal's fsync at the end of this iteration of the event loop."""
         self._replies_awaiting_fsync.append((reply, message))
         if not self._is_group_commit_scheduled:
@@ -423,18 +426,20 @@ class LogStore:
             return
         for reply, message in replies:
             reply.resolve(message)
-        self._write_batcher.flush()
+        self._socket_write_batcher.flush()
 
     # Reading
 
-    async def _read_indexed_chunks(
-        self, log: core.FollowerLog, effect: core.ReadChunksAtKnownLocations
+    async def _read_chunks_at_known_locations(
+        self, log: core.FollowerLog, effect: core.ReadChunksAtJournalOffsets
     ) -> None:
         await self._read_chunks_and_reply(
-            log, effect, partial(self.journal.read_chunks, effect.record_locations)
+            log, effect, partial(self.journal.read_chunks, effect.chunk_journal_locations)
         )
 
-    async def _read_unindexed_chunks(self, log: core.FollowerLog, effect: core.ScanJournalForChunks) -> None:
+    async def _scan_journal_for_chunks(
+        self, log: core.FollowerLog, effect: core.ScanJournalForChunks
+    ) -> None:
         """Answer a request for old chunks that are no longer indexed in memory, by scanning their journal segments.
 
         Such reads run one at a time, because each loads a segment into memory.
@@ -443,7 +448,7 @@ class LogStore:
             part = log.stored_log.unindexed_range_after(effect.after_position)
             if part is None:
                 self._queue_reply(
-                    cast("DeferredReply[Payload]", effect.reply_to),
+                    cast("DeferredReply[WireMessage]", effect.reply_to),
                     log.position_not_found_reply(effect.after_position),
                 )
                 return
@@ -462,7 +467,7 @@ class LogStore:
     async def _read_chunks_and_reply(
         self,
         log: core.FollowerLog,
-        effect: core.ReadChunksAtKnownLocations | core.ScanJournalForChunks,
+        effect: core.ReadChunksAtJournalOffsets | core.ScanJournalForChunks,
         read: Callable[[], list[bytes] | None],
     ) -> None:
         """Call `read` on a thread, and reply with the chunks that it returns."""
@@ -488,7 +493,7 @@ class LogStore:
                 effect.commit_position,
             )
         )
-        self._queue_reply(cast("DeferredReply[Payload]", effect.reply_to), answer)
+        self._queue_reply(cast("DeferredReply[WireMessage]", effect.reply_to), answer)
 
 
 def _max_journal_bytes_for_request(payload: m.FollowerRequest, log: core.FollowerLog | None) -> int:
@@ -498,7 +503,9 @@ def _max_journal_bytes_for_request(payload: m.FollowerRequest, log: core.Followe
     """
     record = RECORD_HEADER_BYTES + len(payload.database.encode()) + ENCODED_LOG_POSITION_BYTES
     match payload:
-        case m.Append() if payload.chunks or (log and payload.epoch > log.promise_state.promised_epoch):
+        case m.Append() if payload.chunks or (
+            log and payload.epoch > log.epoch_promise_and_lease.promised_epoch
+        ):
             return record * (_MAX_NON_CHUNK_RECORDS_PER_REQUEST + len(payload.chunks)) + sum(
                 map(len, payload.chunks)
             )

@@ -16,7 +16,7 @@ from raylite.policies.errors import Corrupt, ForeignDirectory, Unreachable
 
 LOCK_FILE = "lock"
 OWNER_FILE = "owner"
-SEGMENT_SUFFIX = ".journal"
+SEGMENT_FILE_SUFFIX = ".journal"
 _TEMPORARY_OWNER_FILE = "owner.new"
 _MAX_OWNER_FILE_BYTES = 4096
 
@@ -65,7 +65,7 @@ def _check_or_assign_owner(files: FileSystem, directory: Path, owner: JournalOwn
         found = _read_owner_file(files, directory)
         if found != owner:
             raise ForeignDirectory(str(directory), str(found), str(owner))
-    elif any(name.endswith(SEGMENT_SUFFIX) for name in names):
+    elif any(name.endswith(SEGMENT_FILE_SUFFIX) for name in names):
         raise Corrupt(
             "a follower's journal directory",
             str(directory),

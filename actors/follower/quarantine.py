@@ -18,7 +18,7 @@ from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.policies import limits
 
 QUARANTINE_FOLDER_NAME: Final = "quarantine"
-_FILE_NAME_PATTERN: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")
+_QUARANTINED_FILE_NAME_PATTERN: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")
 
 
 def quarantine_journal_files(files: FileSystem, directory: Path) -> None:
@@ -58,7 +58,7 @@ def _evict_oldest_files(files: FileSystem, folder: Path) -> int:
     The newest files are kept, because cold storage may lack their entries.
     """
     total_bytes = evicted = 0
-    ours = [name for name in files.list_directory(folder) if _FILE_NAME_PATTERN.fullmatch(name)]
+    ours = [name for name in files.list_directory(folder) if _QUARANTINED_FILE_NAME_PATTERN.fullmatch(name)]
     for count, name in enumerate(reversed(ours), 1):
         descriptor = files.open(folder / name)
         try:

@@ -33,15 +33,15 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import LogBase, RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation, LogBase
 from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
 from raylite.policies.errors import Corrupt
-from raylite.policies.versions import check_stored_version, unknown_format_error
+from raylite.policies.versions import check_stored_format_version, unknown_format_error
 
 RECORD_FORMAT_VERSION = 1
-MAGIC = b"RLJR"
-SALT_BYTES = 8
-_FIXED_HEADER_STRUCT = struct.Struct(f">4s{SALT_BYTES}sBBBxIIII")
+RECORD_MAGIC = b"RLJR"
+SEGMENT_SALT_BYTES = 8
+_FIXED_HEADER_STRUCT = struct.Struct(f">4s{SEGMENT_SALT_BYTES}sBBBxIIII")
 CHECKSUM_STRUCT = struct.Struct(">I")
 _EPOCH_STRUCT = struct.Struct(">Q")
 ENCODED_LOG_POSITION_BYTES = PACKED_BOOKMARK_BYTES
@@ -95,7 +95,7 @@ RECORD_KINDS_WITHOUT_FSYNC = frozenset((RecordKind.COMMITTED, RecordKind.SYNC_MA
 """The kinds of record that need no fsync, because a log is still correct without them."""
 
 
-class RecordFields(msgspec.Struct, frozen=True, gc=False):
+class EncodedRecordFields(msgspec.Struct, frozen=True, gc=False):
     """The fields of a journal record that do not depend on its file offset.
 
     The payload is `payload_prefix` followed by `payload_body`.
@@ -112,7 +112,7 @@ class RecordFields(msgspec.Struct, frozen=True, gc=False):
         return RECORD_HEADER_BYTES + len(self.database) + len(self.payload_prefix) + len(self.payload_body)
 
 
-SYNC_MARK_RECORD = RecordFields(RecordKind.SYNC_MARK, b"")
+SYNC_MARK_RECORD = EncodedRecordFields(RecordKind.SYNC_MARK, b"")
 
 
 class RecordHeader(msgspec.Struct, frozen=True, gc=False):
@@ -131,30 +131,30 @@ class RecordHeader(msgspec.Struct, frozen=True, gc=False):
     end_offset: int
 
 
-def encode_record_fields(record: JournalRecord) -> RecordFields:
+def encode_record_fields(record: JournalRecord) -> EncodedRecordFields:
     """Split a record into its encoded fields, without copying a chunk's data."""
     database = record.database.encode()
     if len(database) > MAX_DATABASE_ID_BYTES:
         raise ValueError(f"database id is too long: {len(database)} bytes (limit: {MAX_DATABASE_ID_BYTES})")
     match record.change:
         case StoreChunk(chunk, encoded):
-            return RecordFields(RecordKind.CHUNK, database, chunk.position.pack(), encoded)
+            return EncodedRecordFields(RecordKind.CHUNK, database, chunk.position.pack(), encoded)
         case StoreCommitPosition(position):
-            return RecordFields(RecordKind.COMMITTED, database, position.pack())
+            return EncodedRecordFields(RecordKind.COMMITTED, database, position.pack())
         case StorePromisedEpoch(epoch):
-            return RecordFields(RecordKind.PROMISED, database, _EPOCH_STRUCT.pack(epoch))
+            return EncodedRecordFields(RecordKind.PROMISED, database, _EPOCH_STRUCT.pack(epoch))
         case StoreLogTruncation(position):
-            return RecordFields(RecordKind.TRUNCATED, database, position.pack())
+            return EncodedRecordFields(RecordKind.TRUNCATED, database, position.pack())
         case StoreInitialMembers(members):
-            return RecordFields(RecordKind.BOOTSTRAPPED, database, encode_members(members))
+            return EncodedRecordFields(RecordKind.BOOTSTRAPPED, database, encode_members(members))
         case StoreLogBase(base):
-            return RecordFields(RecordKind.LOG_BASE_SET, database, msgspec.msgpack.encode(base))
+            return EncodedRecordFields(RecordKind.LOG_BASE_SET, database, msgspec.msgpack.encode(base))
         case StoreFollowerJoined(incarnation):
-            return RecordFields(RecordKind.FOLLOWER_JOINED, database, incarnation.encode())
+            return EncodedRecordFields(RecordKind.FOLLOWER_JOINED, database, incarnation.encode())
         case StoreLogDiscarded():
-            return RecordFields(RecordKind.LOG_DISCARDED, database)
+            return EncodedRecordFields(RecordKind.LOG_DISCARDED, database)
         case StoreDatabaseDeleted():
-            return RecordFields(RecordKind.DATABASE_DELETED, database)
+            return EncodedRecordFields(RecordKind.DATABASE_DELETED, database)
 
 
 def check_supported_format(kind: int, payload: memoryview) -> None:
@@ -197,7 +197,7 @@ def decode_journal_change(kind: int, payload: memoryview) -> JournalChange:
         ) from error
 
 
-def decode_position(payload: memoryview) -> Bookmark:
+def decode_log_position(payload: memoryview) -> Bookmark:
     """Decode the log position at the start of a payload. Raise `Corrupt` if the payload is too short."""
     if len(payload) < ENCODED_LOG_POSITION_BYTES:
         raise Corrupt(
@@ -211,7 +211,7 @@ def decode_position(payload: memoryview) -> Bookmark:
 def _decode_position_payload(payload: memoryview) -> Bookmark:
     if len(payload) != ENCODED_LOG_POSITION_BYTES:
         raise ValueError(f"bookmark has {len(payload)} bytes, expected {ENCODED_LOG_POSITION_BYTES}")
-    return decode_position(payload)
+    return decode_log_position(payload)
 
 
 class RecordEncoder:
@@ -222,36 +222,36 @@ class RecordEncoder:
     """
 
     def __init__(self, segment: int, salt: bytes, offset: int, synced: int, databases: set[bytes]) -> None:
-        self._segment_number, self._salt, self._synced_offset, self._segment_database_ids = (
+        self._segment_number, self._segment_salt, self._synced_offset, self._segment_database_ids = (
             segment,
             salt,
             synced,
             databases,
         )
-        self._buffers: list[bytes | memoryview] = []
+        self._encoded_parts: list[bytes | memoryview] = []
         self.end_offset = offset
 
-    def add(self, parts: RecordFields) -> RecordLocation:
+    def add(self, parts: EncodedRecordFields) -> JournalRecordLocation:
         """Encode one more record, and return the location that it will have."""
         if parts.database:
             self._segment_database_ids.add(parts.database)
         checksum = zlib.crc32(parts.payload_body, zlib.crc32(parts.payload_prefix))
         size = len(parts.payload_prefix) + len(parts.payload_body)
         fixed = _FIXED_HEADER_STRUCT.pack(
-            MAGIC, self._salt, RECORD_FORMAT_VERSION, parts.kind, len(parts.database), size, checksum,
+            RECORD_MAGIC, self._segment_salt, RECORD_FORMAT_VERSION, parts.kind, len(parts.database), size, checksum,
             len(self._segment_database_ids), self._synced_offset,
         )  # fmt: skip
-        location = RecordLocation(
+        location = JournalRecordLocation(
             self._segment_number, self.end_offset, RECORD_HEADER_BYTES + len(parts.database) + size
         )
         own = CHECKSUM_STRUCT.pack(zlib.crc32(parts.database, zlib.crc32(fixed, self.end_offset)))
-        self._buffers += (fixed, own, parts.database, parts.payload_prefix, parts.payload_body)
+        self._encoded_parts += (fixed, own, parts.database, parts.payload_prefix, parts.payload_body)
         self.end_offset += location.size_bytes
         return location
 
     def to_bytes(self, *, zeros: int = 0) -> bytes:
         """Return the encoded records, followed by `zeros` zero bytes."""
-        return b"".join((*self._buffers, bytes(zeros)))
+        return b"".join((*self._encoded_parts, bytes(zeros)))
 
 
 def decode_record_header(data: memoryview, index: int, offset: int, salt: bytes) -> RecordHeader | None:
@@ -266,13 +266,13 @@ def decode_record_header(data: memoryview, index: int, offset: int, salt: bytes)
     magic, found, version, kind, id_size, size, checksum, databases, synced = _FIXED_HEADER_STRUCT.unpack(
         fixed
     )
-    if magic != MAGIC or found != salt:
+    if magic != RECORD_MAGIC or found != salt:
         return None
     database = data[index + RECORD_HEADER_BYTES : index + RECORD_HEADER_BYTES + id_size]
     (own,) = CHECKSUM_STRUCT.unpack_from(data, index + _FIXED_HEADER_STRUCT.size)
     if own != zlib.crc32(database, zlib.crc32(fixed, offset)):
         return None
-    check_stored_version("a journal record", version, RECORD_FORMAT_VERSION)
+    check_stored_format_version("a journal record", version, RECORD_FORMAT_VERSION)
     payload = offset + RECORD_HEADER_BYTES + id_size
     try:
         name = str(database, "utf-8")

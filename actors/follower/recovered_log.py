@@ -14,7 +14,7 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import LogIndex, RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation, LogIndex
 from raylite.actors.follower.checkpoint import CheckpointEntry, ReplayStartRecord
 from raylite.actors.follower.records import (
     ENCODED_LOG_POSITION_BYTES,
@@ -22,7 +22,7 @@ from raylite.actors.follower.records import (
     RecordKind,
     StoreFollowerJoined,
     decode_journal_change,
-    decode_position,
+    decode_log_position,
 )
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
@@ -51,9 +51,9 @@ class RecoveredLog:
     def __init__(self, database: str) -> None:
         self.database = database
         self.is_database_deleted = False
-        self._reset_for_incarnation("", 0)
+        self._reset_to_empty_log("", 0)
 
-    def _reset_for_incarnation(self, incarnation: str, segment: int) -> None:
+    def _reset_to_empty_log(self, incarnation: str, segment: int) -> None:
         self.incarnation, self.promised_epoch = incarnation, 0
         self.stored_log = StoredLog(LogIndex(initial_bookmark(self.database), None), join_segment=segment)
         self.is_discarded_as_corrupt = self.is_discard_recorded = False
@@ -110,20 +110,20 @@ class RecoveredLog:
         if not self._is_detached_from_base:
             self.stored_log.evict_index_before_segment(segment)
 
-    def apply_change(self, change: JournalChange, location: RecordLocation) -> None:
+    def apply_change(self, change: JournalChange, location: JournalRecordLocation) -> None:
         """Apply the journal change stored at `location`.
 
         If it cannot follow the log's state, raise `Corrupt` and change nothing.
         """
         if isinstance(change, StoreDatabaseDeleted):
-            self._reset_for_incarnation(self.incarnation, self.stored_log.segment_with_join_record)
+            self._reset_to_empty_log(self.incarnation, self.stored_log.segment_recording_log_creation)
             self.is_database_deleted = True
         elif self.is_database_deleted:
             raise self._corruption_error(
                 "the journal has a record for this database after the database was deleted"
             )
         elif isinstance(change, StoreFollowerJoined):
-            self._reset_for_incarnation(change.incarnation, location.segment)
+            self._reset_to_empty_log(change.incarnation, location.segment)
         elif self._awaited_record is ReplayStartRecord.FOLLOWER_JOINED_RECORD:
             pass
         elif isinstance(change, StoreLogDiscarded):
@@ -132,7 +132,7 @@ class RecoveredLog:
         elif not self.is_discarded_as_corrupt:
             self._apply_log_change(change, location)
 
-    def replay_record(self, kind: int, payload: memoryview, location: RecordLocation) -> None:
+    def replay_record(self, kind: int, payload: memoryview, location: JournalRecordLocation) -> None:
         """Decode and apply a record read from disk. A chunk is verified against the running digest of the log."""
         if kind != RecordKind.CHUNK:
             self.apply_change(decode_journal_change(kind, payload), location)
@@ -141,9 +141,9 @@ class RecoveredLog:
         elif not self._is_detached_from_base or self._is_first_chunk_after_log_base(payload, location):
             encoded = payload[ENCODED_LOG_POSITION_BYTES:]
             chunk = parse_chunk_metadata(self.last_chunk_position, encoded)
-            if chunk.position != decode_position(payload):
+            if chunk.position != decode_log_position(payload):
                 raise self._corruption_error(
-                    f"log entry mismatch: the record is labelled {decode_position(payload)}, but its contents "
+                    f"log entry mismatch: the record is labelled {decode_log_position(payload)}, but its contents "
                     f"give {chunk.position}"
                 )
             self.apply_change(StoreChunk(chunk, b""), location)
@@ -156,17 +156,17 @@ class RecoveredLog:
         self._awaited_record = ReplayStartRecord.OLDEST_REMAINING_RECORD
         self.stored_log = StoredLog(
             LogIndex(initial_bookmark(self.database), None),
-            join_segment=self.stored_log.segment_with_join_record,
+            join_segment=self.stored_log.segment_recording_log_creation,
         )
 
-    def _is_first_chunk_after_log_base(self, payload: memoryview, location: RecordLocation) -> bool:
+    def _is_first_chunk_after_log_base(self, payload: memoryview, location: JournalRecordLocation) -> bool:
         """Return whether a replayed chunk directly follows the start position that the checkpoint gives for the log.
 
         If so, the log ended at that position when the chunk was written, and the replay can continue from there.
         """
-        position = decode_position(payload)
+        position = decode_log_position(payload)
         if position == self.stored_log.base_position:
-            self._is_detached_from_base, self._awaited_record, self.stored_log.segment_with_base_record = (
+            self._is_detached_from_base, self._awaited_record, self.stored_log.segment_recording_log_start = (
                 False,
                 ReplayStartRecord.OLDEST_REMAINING_RECORD,
                 location.segment,
@@ -183,7 +183,7 @@ class RecoveredLog:
             return False
         return not self._is_detached_from_base
 
-    def _apply_log_change(self, change: _LogChange, location: RecordLocation) -> None:
+    def _apply_log_change(self, change: _LogChange, location: JournalRecordLocation) -> None:
         if not self.incarnation:
             raise self._corruption_error(
                 "the journal has a record for this database from before the follower was assigned to it"
@@ -192,7 +192,7 @@ class RecoveredLog:
         match change:
             case StoreChunk(chunk, _):
                 index.append(chunk)
-                index.record_locations.append(location)
+                index.chunk_journal_locations.append(location)
             case StoreCommitPosition(committed):
                 if (
                     not self._is_detached_from_base
@@ -215,8 +215,8 @@ class RecoveredLog:
                     self._awaited_record = (
                         ReplayStartRecord.OLDEST_REMAINING_RECORD
                     )  # the chunks after it may have been truncated since
-                self.stored_log.set_base(base)
-                self.stored_log.segment_with_base_record = location.segment
+                self.stored_log.set_log_start(base)
+                self.stored_log.segment_recording_log_start = location.segment
 
     def _truncate(self, position: Bookmark) -> None:
         stored = self.stored_log

@@ -19,13 +19,13 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.core.log_effects import StoreLogDiscarded, StoreLogTruncation
-from raylite.actors.core.log_index import RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower.records import (
-    MAGIC,
+    RECORD_MAGIC,
+    EncodedRecordFields,
     JournalRecord,
     RecordEncoder,
-    RecordFields,
     RecordHeader,
     RecordKind,
     check_supported_format,
@@ -34,7 +34,7 @@ from raylite.actors.follower.records import (
 )
 from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.actors.follower.segment import (
-    BLOCK_BYTES,
+    DISK_BLOCK_BYTES,
     FIRST_RECORD_OFFSET,
     SegmentHeader,
     decode_header,
@@ -108,31 +108,33 @@ class JournalRecovery:
         self, files: FileSystem, directory: Path, numbers: Sequence[int], salt: bytes, first: int
     ) -> SegmentToCreate:
         headers = [read_segment_header(files, directory, number) for number in numbers]
-        newest: SegmentScan | None = None
+        newest: ScannedSegment | None = None
         for before, number, header, following in zip(
             [first - 1, *numbers], numbers, headers, [*headers[1:], None], strict=False
         ):
             if header is not None and header.previous_segment_number != before:
-                self._discard_logs(list(self.recovered_logs))  # a segment before this one is missing
+                self._discard_logs_as_corrupt(
+                    list(self.recovered_logs)
+                )  # a segment before this one is missing
             adjacent = following is not None and following.previous_segment_number == number
             newest = scan_segment(files, directory, number, following if adjacent else None)
             self._replay_segment(newest)
             for state in self.recovered_logs.values():
-                state.evict_index_before_segment(number - limits.JOURNAL_INDEXED_SEGMENTS + 1)
+                state.evict_index_before_segment(number - limits.JOURNAL_SEGMENTS_INDEXED_IN_MEMORY + 1)
         return (
             self._plan_first_segment(salt, first) if newest is None else self._plan_next_segment(newest, salt)
         )
 
     def _plan_first_segment(self, salt: bytes, first: int) -> SegmentToCreate:
-        self._discard_logs(list(self.recovered_logs))
+        self._discard_logs_as_corrupt(list(self.recovered_logs))
         self.salts_by_segment[first] = salt
         return SegmentToCreate(SegmentHeader(first, salt, first - 1), b"", frozenset())
 
-    def _replay_segment(self, scanned: SegmentScan) -> None:
+    def _replay_segment(self, scanned: ScannedSegment) -> None:
         """Apply a segment's records that were certainly fsynced, then discard the logs with corrupt records."""
         if scanned.header is None:
             self.found_corruption = True
-            self._discard_logs(list(self.recovered_logs))
+            self._discard_logs_as_corrupt(list(self.recovered_logs))
             return
         self.salts_by_segment[scanned.segment_number] = scanned.header.salt
         lost: set[str] = set()
@@ -142,14 +144,14 @@ class JournalRecovery:
             if isinstance(item, InvalidByteRange):
                 lost |= self._databases_affected_by_corruption(item, scanned)
             elif item.header.kind != RecordKind.SYNC_MARK:
-                location = RecordLocation(
+                location = JournalRecordLocation(
                     scanned.segment_number, item.start_offset, item.header.end_offset - item.start_offset
                 )
                 self._replay_record(item, location, lost)
-        self._discard_logs(lost)
+        self._discard_logs_as_corrupt(lost)
 
     def _databases_affected_by_corruption(
-        self, bad: InvalidByteRange, scanned: SegmentScan
+        self, bad: InvalidByteRange, scanned: ScannedSegment
     ) -> frozenset[str]:
         """Return the databases whose records the invalid bytes may have held.
 
@@ -164,7 +166,7 @@ class JournalRecovery:
             )  # some database has no valid record here, and it could be any
         return scanned.seen_database_ids
 
-    def _replay_record(self, item: ValidRecord, location: RecordLocation, lost: set[str]) -> None:
+    def _replay_record(self, item: ValidRecord, location: JournalRecordLocation, lost: set[str]) -> None:
         database = item.header.database
         if item.header.kind == RecordKind.DATABASE_DELETED:
             lost.discard(database)
@@ -175,17 +177,19 @@ class JournalRecovery:
         except Corrupt:
             lost.add(database)
 
-    def _plan_next_segment(self, scanned: SegmentScan, salt: bytes) -> SegmentToCreate:
+    def _plan_next_segment(self, scanned: ScannedSegment, salt: bytes) -> SegmentToCreate:
         header = _next_segment_header(scanned, salt)
         self.salts_by_segment[header.number] = salt
         databases: set[bytes] = set()
         encoder = RecordEncoder(header.number, salt, FIRST_RECORD_OFFSET, FIRST_RECORD_OFFSET, databases)
         lost: set[str] = set()
-        for item in scanned.unsynced_tail:
+        for item in scanned.valid_unsynced_records:
             if item.header.kind != RecordKind.SYNC_MARK:
                 kind, database = RecordKind(item.header.kind), item.header.database.encode()
-                self._replay_record(item, encoder.add(RecordFields(kind, database, b"", item.payload)), lost)
-        self._discard_logs(lost)
+                self._replay_record(
+                    item, encoder.add(EncodedRecordFields(kind, database, b"", item.payload)), lost
+                )
+        self._discard_logs_as_corrupt(lost)
         self._finish_log_replays(encoder)
         header = msgspec.structs.replace(
             header, synced_offset=encoder.end_offset, database_count=len(databases)
@@ -215,12 +219,12 @@ class JournalRecovery:
             state = self.recovered_logs[database] = RecoveredLog(database)
         return state
 
-    def _discard_logs(self, databases: Iterable[str]) -> None:
+    def _discard_logs_as_corrupt(self, databases: Iterable[str]) -> None:
         for database in databases:
             self._get_or_create_log(database).discard_as_corrupt()
 
 
-def _next_segment_header(scanned: SegmentScan, salt: bytes) -> SegmentHeader:
+def _next_segment_header(scanned: ScannedSegment, salt: bytes) -> SegmentHeader:
     """Return the header for the segment that recovery creates after the newest one, `scanned`.
 
     If no record of `scanned` was fsynced, the new segment takes its number and replaces it.
@@ -257,7 +261,7 @@ class InvalidByteRange(msgspec.Struct, frozen=True, gc=False):
     database: str | None = None
 
 
-class SegmentScan(msgspec.Struct, frozen=True):
+class ScannedSegment(msgspec.Struct, frozen=True):
     """The contents of one segment.
 
     Attributes:
@@ -275,7 +279,7 @@ class SegmentScan(msgspec.Struct, frozen=True):
     seen_database_ids: frozenset[str]
 
     @property
-    def unsynced_tail(self) -> Sequence[ValidRecord]:
+    def valid_unsynced_records(self) -> Sequence[ValidRecord]:
         """The records that may not have been fsynced, up to the first invalid one."""
         tail: list[ValidRecord] = []
         for item in self.records_and_invalid_ranges:
@@ -291,36 +295,36 @@ class SegmentScan(msgspec.Struct, frozen=True):
 
         They are the fsynced records, and those after them up to the first invalid one.
         """
-        unsynced_tail = self.unsynced_tail
-        return unsynced_tail[-1].header.end_offset if unsynced_tail else self.synced_offset
+        valid_unsynced_records = self.valid_unsynced_records
+        return valid_unsynced_records[-1].header.end_offset if valid_unsynced_records else self.synced_offset
 
 
 def scan_segment(
     files: FileSystem, directory: Path, number: int, following: SegmentHeader | None
-) -> SegmentScan:
+) -> ScannedSegment:
     """Read and verify one segment. `following` is the next segment's header, which states where this one ends."""
     descriptor = files.open(segment_path(directory, number))
     try:
-        data = _read_zeroing_bad_blocks(files, descriptor, files.size(descriptor))
+        data = _read_bad_blocks_as_zeros(files, descriptor, files.size(descriptor))
     finally:
         files.close(descriptor)
     header = decode_header(data[:FIRST_RECORD_OFFSET], number)
     if header is None:
-        return SegmentScan(number, None, (), FIRST_RECORD_OFFSET, 0, frozenset())
+        return ScannedSegment(number, None, (), FIRST_RECORD_OFFSET, 0, frozenset())
     end = following.previous_segment_end_offset if following else len(data)
-    return _build_segment_scan(header, list(_scan_records(data, header.salt, end)), end, following)
+    return _build_scanned_segment(header, list(_scan_records(data, header.salt, end)), end, following)
 
 
 def read_segment_header(files: FileSystem, directory: Path, number: int) -> SegmentHeader | None:
     """Return the header of a segment, or None if it is corrupt."""
     descriptor = files.open(segment_path(directory, number))
     try:
-        return decode_header(_read_zeroing_bad_blocks(files, descriptor, FIRST_RECORD_OFFSET), number)
+        return decode_header(_read_bad_blocks_as_zeros(files, descriptor, FIRST_RECORD_OFFSET), number)
     finally:
         files.close(descriptor)
 
 
-def _read_zeroing_bad_blocks(files: FileSystem, descriptor: int, size: int) -> bytes:
+def _read_bad_blocks_as_zeros(files: FileSystem, descriptor: int, size: int) -> bytes:
     """Return the first `size` bytes of a file. Unreadable blocks become zeros, which fail their checksums later."""
     try:
         return files.pread(descriptor, size, 0)
@@ -328,8 +332,8 @@ def _read_zeroing_bad_blocks(files: FileSystem, descriptor: int, size: int) -> b
         if error.errno != errno.EIO:
             raise
     return b"".join(
-        _read_block_or_zeros(files, descriptor, min(BLOCK_BYTES, size - offset), offset)
-        for offset in range(0, size, BLOCK_BYTES)
+        _read_block_or_zeros(files, descriptor, min(DISK_BLOCK_BYTES, size - offset), offset)
+        for offset in range(0, size, DISK_BLOCK_BYTES)
     )
 
 
@@ -342,12 +346,12 @@ def _read_block_or_zeros(files: FileSystem, descriptor: int, size: int, offset: 
         return bytes(size)
 
 
-def _build_segment_scan(
+def _build_scanned_segment(
     header: SegmentHeader,
     found: list[tuple[ValidRecord | InvalidByteRange, RecordHeader | None]],
     end: int,
     following: SegmentHeader | None,
-) -> SegmentScan:
+) -> ScannedSegment:
     heads = [head for _, head in found if head is not None]
     synced = (
         end if following else max((header.synced_offset, *(head.segment_fsynced_offset for head in heads)))
@@ -355,7 +359,7 @@ def _build_segment_scan(
     counts = (header.database_count, *(head.database_count_in_segment for head in heads))
     databases = max(counts if following is None else (following.previous_segment_database_count, *counts))
     seen = frozenset(head.database for head in heads if head.database)
-    return SegmentScan(header.number, header, [item for item, _ in found], synced, databases, seen)
+    return ScannedSegment(header.number, header, [item for item, _ in found], synced, databases, seen)
 
 
 def _scan_records(
@@ -384,7 +388,7 @@ def _verify_record(view: memoryview, head: RecordHeader, end: int) -> ValidRecor
 
 def _find_next_valid_header(data: bytes, view: memoryview, offset: int, salt: bytes, end: int) -> int:
     """Return the offset of the next record with a valid header, or `end` if there is none."""
-    marker = MAGIC + salt
+    marker = RECORD_MAGIC + salt
     while (offset := data.find(marker, offset, end)) >= 0:
         if decode_record_header(view, offset, offset, salt) is not None:
             return offset

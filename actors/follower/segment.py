@@ -19,29 +19,29 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.core.log_index import RecordLocation
-from raylite.actors.follower.ownership import SEGMENT_SUFFIX
+from raylite.actors.core.log_index import JournalRecordLocation
+from raylite.actors.follower.ownership import SEGMENT_FILE_SUFFIX
 from raylite.actors.follower.records import (
     CHECKSUM_STRUCT,
     RECORD_KINDS_WITHOUT_FSYNC,
-    SALT_BYTES,
+    SEGMENT_SALT_BYTES,
     SYNC_MARK_RECORD,
+    EncodedRecordFields,
     RecordEncoder,
-    RecordFields,
 )
 from raylite.actors.storage.files import FileSystem, is_disk_full, translate_disk_full
 from raylite.policies.errors import StorageFull
 from raylite.policies.limits import JOURNAL_ZERO_FILL_AHEAD_BYTES
-from raylite.policies.versions import check_stored_version
+from raylite.policies.versions import check_stored_format_version
 
 _HEADER_VERSION = 1
 _HEADER_MAGIC = b"RLJS"
-BLOCK_BYTES = 4096
-FIRST_RECORD_OFFSET = 2 * BLOCK_BYTES
+DISK_BLOCK_BYTES = 4096
+FIRST_RECORD_OFFSET = 2 * DISK_BLOCK_BYTES
 """The offset of the first record in a segment, after the two copies of the header."""
-_HEADER_STRUCT = struct.Struct(f">4sB3x{SALT_BYTES}sQQIIII")
+_HEADER_STRUCT = struct.Struct(f">4sB3x{SEGMENT_SALT_BYTES}sQQIIII")
 _PREALLOCATED_FILE_NAME = "spare"
-_FILE_NAME_PATTERN = re.compile(rf"([0-9a-f]{{16}}){re.escape(SEGMENT_SUFFIX)}")
+_FILE_NAME_PATTERN = re.compile(rf"([0-9a-f]{{16}}){re.escape(SEGMENT_FILE_SUFFIX)}")
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
@@ -63,13 +63,13 @@ def encode_header(header: SegmentHeader) -> bytes:
         header.previous_segment_end_offset,
         header.previous_segment_database_count, header.synced_offset, header.database_count,
     )  # fmt: skip
-    return (fixed + CHECKSUM_STRUCT.pack(zlib.crc32(fixed))).ljust(BLOCK_BYTES, b"\0") * 2
+    return (fixed + CHECKSUM_STRUCT.pack(zlib.crc32(fixed))).ljust(DISK_BLOCK_BYTES, b"\0") * 2
 
 
 def decode_header(data: bytes, number: int) -> SegmentHeader | None:
     """Decode the header of segment `number` from its first two blocks. Return None if both copies are corrupt."""
-    for start in (0, BLOCK_BYTES):
-        header = _decode_header_copy(data[start : start + BLOCK_BYTES])
+    for start in (0, DISK_BLOCK_BYTES):
+        header = _decode_header_copy(data[start : start + DISK_BLOCK_BYTES])
         if header is not None and header.number == number:
             return header
     return None
@@ -85,13 +85,13 @@ def _decode_header_copy(block: bytes) -> SegmentHeader | None:
     if checksum != zlib.crc32(block[: _HEADER_STRUCT.size]):
         return None
     _, version, salt, number, previous, end, databases, synced, own = _HEADER_STRUCT.unpack_from(block)
-    check_stored_version(f"journal segment {number}", version, _HEADER_VERSION)
+    check_stored_format_version(f"journal segment {number}", version, _HEADER_VERSION)
     return SegmentHeader(number, salt, previous, end, databases, synced, own)
 
 
 def segment_path(directory: Path, number: int) -> Path:
     """Return the path of the segment file with this number."""
-    return directory / f"{number:016x}{SEGMENT_SUFFIX}"
+    return directory / f"{number:016x}{SEGMENT_FILE_SUFFIX}"
 
 
 def list_segment_numbers(files: FileSystem, directory: Path) -> list[int]:
@@ -115,7 +115,7 @@ class WritableSegment:
         self.header = header
         self.capacity_bytes = files.size(descriptor)
         self.end_offset = self.synced_offset = self.end_of_records_needing_fsync = header.synced_offset
-        self._written_sync_mark_offset = self._durable_sync_mark_offset = header.synced_offset
+        self._last_recorded_fsync_offset = self._durably_recorded_fsync_offset = header.synced_offset
         self._zero_filled_end_offset = min(
             self.end_offset + JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes
         )
@@ -123,7 +123,9 @@ class WritableSegment:
     @property
     def needs_sync_mark(self) -> bool:
         """Whether some fsynced records lack a durable sync mark, a later record which proves that they were fsynced."""
-        return min(self.end_of_records_needing_fsync, self.synced_offset) > self._durable_sync_mark_offset
+        return (
+            min(self.end_of_records_needing_fsync, self.synced_offset) > self._durably_recorded_fsync_offset
+        )
 
     @property
     def database_count(self) -> int:
@@ -134,7 +136,7 @@ class WritableSegment:
         """Return whether `size` bytes of records fit, together with the record that later marks them as fsynced."""
         return self.end_offset + size + SYNC_MARK_RECORD.size_bytes <= self.capacity_bytes
 
-    def append(self, records: Sequence[RecordFields]) -> list[RecordLocation]:
+    def append(self, records: Sequence[EncodedRecordFields]) -> list[JournalRecordLocation]:
         """Write records, which must fit, with one system call. After an error the segment must not be written to."""
         encoder = RecordEncoder(
             self.header.number, self.header.salt, self.end_offset, self.synced_offset, self._database_ids
@@ -148,7 +150,7 @@ class WritableSegment:
             ahead = min(JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes - encoder.end_offset)
         self._file_system.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), self.end_offset)
         self._zero_filled_end_offset = max(self._zero_filled_end_offset, encoder.end_offset + ahead)
-        self.end_offset, self._written_sync_mark_offset = encoder.end_offset, self.synced_offset
+        self.end_offset, self._last_recorded_fsync_offset = encoder.end_offset, self.synced_offset
         if any(one.kind not in RECORD_KINDS_WITHOUT_FSYNC for one in records):
             self.end_of_records_needing_fsync = self.end_offset
         return locations
@@ -156,7 +158,10 @@ class WritableSegment:
     def sync(self) -> None:
         """Make everything written durable. After an error the segment must not be written to."""
         self._file_system.fdatasync(self._descriptor)
-        self.synced_offset, self._durable_sync_mark_offset = self.end_offset, self._written_sync_mark_offset
+        self.synced_offset, self._durably_recorded_fsync_offset = (
+            self.end_offset,
+            self._last_recorded_fsync_offset,
+        )
 
     def close(self) -> None:
         """Close the segment file without an fsync."""
@@ -174,7 +179,7 @@ def create(
     with translate_disk_full(directory):
         descriptor = files.open(directory / _PREALLOCATED_FILE_NAME, create=True)
         try:
-            _allocate_first_fitting_size(files, descriptor, sizes)
+            _allocate_first_size_that_fits(files, descriptor, sizes)
             files.pwrite(descriptor, encode_header(header) + body, 0)
             _write_zeros(files, descriptor, header.synced_offset)
             files.fdatasync(descriptor)
@@ -191,14 +196,14 @@ def preallocate_next_segment(files: FileSystem, directory: Path, size: int) -> b
     with suppress(StorageFull), translate_disk_full(directory):
         descriptor = files.open(directory / _PREALLOCATED_FILE_NAME, create=True)
         try:
-            _allocate_first_fitting_size(files, descriptor, [size])
+            _allocate_first_size_that_fits(files, descriptor, [size])
         finally:
             files.close(descriptor)
         return True
     return False
 
 
-def _allocate_first_fitting_size(files: FileSystem, descriptor: int, sizes: Sequence[int]) -> None:
+def _allocate_first_size_that_fits(files: FileSystem, descriptor: int, sizes: Sequence[int]) -> None:
     for size in sizes:
         try:
             files.allocate(descriptor, size)

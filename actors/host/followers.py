@@ -14,7 +14,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.server import reject_request
+from raylite.actors.stream.server import reject_all_requests
 from raylite.policies import limits
 from raylite.policies.errors import Error
 
@@ -41,31 +41,33 @@ class FollowerMonitor:
     """Monitors the followers of all primaries in one host actor, with one shared heartbeat per follower."""
 
     def __init__(self, host: ActorService, primaries: PrimariesGetter) -> None:
-        self._host, self._get_primaries = host, primaries
-        self._heartbeats: dict[str, _FollowerHeartbeat] = {}
+        self._host_actor, self._get_primaries = host, primaries
+        self._heartbeats_by_follower: dict[str, _FollowerHeartbeat] = {}
 
     @property
     def silent_followers(self) -> tuple[str, ...]:
         """The followers that do not respond."""
-        return tuple(name for name, one in self._heartbeats.items() if one.is_silent)
+        return tuple(name for name, one in self._heartbeats_by_follower.items() if one.is_silent)
 
     async def run(self) -> None:
         """Keep a heartbeat running to each follower that this host actor's primaries use, until cancelled."""
         try:
             while True:
-                replicators = _iter_replicators(self._get_primaries)
+                replicators = _iter_replicators_of_primaries(self._get_primaries)
                 names = {
                     member.follower
                     for replicator in replicators
                     for member in replicator.core.followers_to_connect
                 }
-                for name in sorted(self._heartbeats.keys() - names):
-                    self._heartbeats.pop(name).close()
-                for name in sorted(names - self._heartbeats.keys()):
-                    self._heartbeats[name] = _FollowerHeartbeat(self._host, name, self._get_primaries)
+                for name in sorted(self._heartbeats_by_follower.keys() - names):
+                    self._heartbeats_by_follower.pop(name).close()
+                for name in sorted(names - self._heartbeats_by_follower.keys()):
+                    self._heartbeats_by_follower[name] = _FollowerHeartbeat(
+                        self._host_actor, name, self._get_primaries
+                    )
                 await asyncio.sleep(FOLLOWER_LIST_REFRESH_SECONDS if names else PING_INTERVAL_SECONDS)
         finally:
-            for one in self._heartbeats.values():
+            for one in self._heartbeats_by_follower.values():
                 one.close()
 
 
@@ -79,12 +81,12 @@ class _FollowerHeartbeat:
         self._follower_name, self._get_primaries = name, primaries
         self._last_response_at, self._missed_pings = boottime(), 0
         self._next_missing_log_check_at = -math.inf
-        self._link = ReconnectingActorLink(
+        self._follower_link = ReconnectingActorLink(
             host,
             name,
             on_up=lambda _: self._schedule_missing_log_check(),
             on_down=lambda: None,
-            handler=reject_request,
+            handler=reject_all_requests,
         )
         self._tasks = host.spawn(self._send_heartbeats()), host.spawn(self._run_log_repair_loop())
 
@@ -97,7 +99,7 @@ class _FollowerHeartbeat:
         return boottime() - self._last_response_at >= limits.FOLLOWER_GONE_SECONDS
 
     def close(self) -> None:
-        self._link.close()
+        self._follower_link.close()
         for task in self._tasks:
             task.cancel()
 
@@ -110,7 +112,7 @@ class _FollowerHeartbeat:
             if await self._ping():
                 if self.is_silent:
                     self._schedule_missing_log_check()
-                    for replicator in _iter_replicators(self._get_primaries):
+                    for replicator in _iter_replicators_of_primaries(self._get_primaries):
                         replicator.core.on_follower_responsive(self._follower_name)
                         if self._is_presumed_dead:  # a failed replacement is no problem any more
                             replicator.request_membership_review()
@@ -118,11 +120,11 @@ class _FollowerHeartbeat:
             else:
                 self._missed_pings += 1
                 if self._missed_pings == MISSED_PINGS_UNTIL_SILENT:
-                    for replicator in _iter_replicators(self._get_primaries):
+                    for replicator in _iter_replicators_of_primaries(self._get_primaries):
                         replicator.core.on_follower_silent(self._follower_name, self._last_response_at)
 
     async def _ping(self) -> bool:
-        connection = self._link.connection
+        connection = self._follower_link.connection
         if connection is None:
             return False
         try:
@@ -142,7 +144,7 @@ class _FollowerHeartbeat:
                 continue
             self._next_missing_log_check_at = boottime() + MISSING_LOG_CHECK_INTERVAL_SECONDS
             if self.is_silent:
-                await self._request_replacement()
+                await self._request_follower_replacement()
             else:
                 with contextlib.suppress(Error):  # a new connection or the next interval repeats the check
                     await self._check_for_missing_logs()
@@ -152,7 +154,7 @@ class _FollowerHeartbeat:
 
         One request covers all databases.
         """
-        connection, dependents = self._link.connection, self._replicators_using_follower()
+        connection, dependents = self._follower_link.connection, self._replicators_using_follower()
         if connection is None or not dependents:
             return
         request = m.CheckLogs(
@@ -167,12 +169,13 @@ class _FollowerHeartbeat:
                 replicator.core.on_follower_responsive(self._follower_name)
         for replicator, _ in dependents:
             if not self.is_silent and (
-                replicator.core.database_id in missing or replicator.has_pending_work_for(self._follower_name)
+                replicator.core.database_id in missing
+                or replicator.needs_to_contact_follower(self._follower_name)
             ):
                 replicator.resume_replication()
                 await asyncio.sleep(PAUSE_BETWEEN_LOG_REPAIRS_SECONDS)
 
-    async def _request_replacement(self) -> None:
+    async def _request_follower_replacement(self) -> None:
         for replicator, _ in self._replicators_using_follower():
             if self.is_silent:
                 replicator.core.on_follower_silent(self._follower_name, self._last_response_at)
@@ -186,11 +189,11 @@ class _FollowerHeartbeat:
         """
         return [
             (replicator, member.incarnation)
-            for replicator in _iter_replicators(self._get_primaries)
+            for replicator in _iter_replicators_of_primaries(self._get_primaries)
             for member in replicator.core.followers_to_connect
             if member.follower == self._follower_name and replicator.core.leader is not None
         ]
 
 
-def _iter_replicators(primaries: PrimariesGetter) -> Iterator[Replicator]:
+def _iter_replicators_of_primaries(primaries: PrimariesGetter) -> Iterator[Replicator]:
     return (one.replicator for one in primaries() if one.replicator is not None)

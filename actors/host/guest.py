@@ -13,7 +13,7 @@ from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.service.service import ActorService
-from raylite.policies.hosting import GuestConfig, guest_name
+from raylite.policies.hosting import PrimaryOrReplicaConfig, primary_or_replica_name
 from raylite.policies.system import PrimaryConfig
 
 PrimaryOrReplica = Primary | Replica
@@ -42,9 +42,9 @@ class Guest:
         stopped_event: Set in the state STOPPED.
     """
 
-    def __init__(self, config: GuestConfig, version: int, failures: int = 0) -> None:
+    def __init__(self, config: PrimaryOrReplicaConfig, version: int, failures: int = 0) -> None:
         self.name, self.config, self.assignment_version, self.consecutive_failures = (
-            guest_name(config),
+            primary_or_replica_name(config),
             config,
             version,
             failures,
@@ -66,7 +66,7 @@ class Guest:
             self.service = Primary(self.config, host.settings, environment, hosting)
         else:
             self.service = Replica(self.config, host.settings, environment, hosting)
-        self.service.query_responder.share_totals_with_host(host.query_responder)
+        self.service.query_responder.share_statistics_with_host_actor(host.query_responder)
         self.state = GuestState.RUNNING
         self.started_or_stopped_event.set()
         return self.service
@@ -107,13 +107,13 @@ class GuestEnvironment:
         """Return the address at which other nodes reach this node."""
         return self._host_environment.node_address()
 
-    async def ensure_spare_worker_process(self, mark: Path) -> None:
+    async def ensure_idle_ray_worker(self, mark: Path) -> None:
         """Do nothing. A hosted primary or replica restarts inside a host actor, so it needs no spare Ray worker."""
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Ignore the metric, because the host actor reports the totals of its primaries and replicas."""
 
-    def start_log_file(self, folder: Path, actor: str) -> None:
+    def start_logging_to_file(self, folder: Path, actor: str) -> None:
         """Do nothing, because a hosted primary or replica writes to its host actor's log file."""
 
     def request_exit(self) -> None:

@@ -20,21 +20,26 @@ from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import GuestConfig, HostAssignments, guest_name, registry_epoch_of
+from raylite.policies.hosting import (
+    HostAssignments,
+    PrimaryOrReplicaConfig,
+    primary_or_replica_name,
+    registry_epoch_from_version,
+)
 
-MAX_CONCURRENT_ON_DEMAND_STARTS: Final = 16
+MAX_CONCURRENT_PRIORITY_STARTS: Final = 16
 """The most guests that a restarted host opens at a time for waiting clients."""
 MAX_CONCURRENT_BACKGROUND_STARTS: Final = 2
 """The most guests that a restarted host opens at a time while no client waits for them.
 
 They are opened without a client because cold storage may lack their last writes.
 """
-GUEST_START_SLOT_TIMEOUT_SECONDS: Final = 2.0
+MAX_START_SLOT_HOLD_SECONDS: Final = 2.0
 """Time after which a guest that is still opening no longer counts toward the limit on concurrent opens.
 
 Otherwise a guest that cannot open, for example without a quorum, would delay the others.
 """
-MAX_CLOSED_GUEST_RECORDS: Final = 4096
+MAX_REMEMBERED_CLOSED_GUESTS: Final = 4096
 """The number of closed guests whose assignment versions are kept, so that a delayed message cannot open them again."""
 RESTART_BACKOFF: Final = Backoff(0.05, 10.0)
 """The delay before a host asks to restart a guest that has failed."""
@@ -49,26 +54,26 @@ class GuestSupervisor:
     shares the locks of a file within a process.
 
     Attributes:
-        pending_registry_sync_id: The number of the open request to the registry for all assignments, or 0.
-        stuck_guest_names: The guests that cannot stop, because a thread still uses their files.
+        pending_assignments_request_id: The number of the open request to the registry for all assignments, or 0.
+        guest_names_stuck_stopping: The guests that cannot stop, because a thread still uses their files.
         stopped_guest_count: The number of guests that have stopped.
     """
 
     def __init__(
         self, host: ActorService, hosting: ProcessContext, needs_registry: Callable[[], None]
     ) -> None:
-        self._host, self._process_context, self._notify_registry = host, hosting, needs_registry
+        self._host_actor, self._process_context, self._notify_registry = host, hosting, needs_registry
         self._assigned_guests: dict[str, Guest] = {}
         self._stopping_guests: dict[str, Guest] = {}
         self._closed_guest_assignment_versions: OrderedDict[str, int] = OrderedDict()
         self._ignore_assignments_through_version = 0
-        self._on_demand_start_queue: dict[Guest, None] = {}
+        self._priority_start_queue: dict[Guest, None] = {}
         self._background_start_queue: dict[Guest, None] = {}
         self._opening_guests: set[Guest] = set()
-        self._restart_requests: dict[Guest, int] = {}
+        self._restart_request_ids_by_guest: dict[Guest, int] = {}
         self._stop_tasks: set[asyncio.Task[None]] = set()
-        self._registry_sync_request_count = self.pending_registry_sync_id = 1
-        self.stuck_guest_names: dict[str, None] = {}
+        self._assignments_request_count = self.pending_assignments_request_id = 1
+        self.guest_names_stuck_stopping: dict[str, None] = {}
         self.stopped_guest_count = 0
 
     def __len__(self) -> int:
@@ -85,7 +90,7 @@ class GuestSupervisor:
         guest = self._assigned_guests.get(name)
         if guest is not None and guest.state is GuestState.WAITING_TO_START:
             self._background_start_queue.pop(guest, None)
-            self._on_demand_start_queue[guest] = None
+            self._priority_start_queue[guest] = None
             self._start_waiting_guests()
         return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
 
@@ -111,7 +116,7 @@ class GuestSupervisor:
         if change.version > self._ignore_assignments_through_version:
             self._open_and_close_guests(change)
         elif not change.is_complete_list:  # the change may be missing here if only its record was dropped
-            self._request_registry_sync()
+            self._request_all_assignments()
         for name in change.actors_to_close:
             if (guest := self._stopping_guests.get(name)) is not None:
                 try:
@@ -120,7 +125,7 @@ class GuestSupervisor:
                     raise Unreachable(name, "a statement of the database cannot be stopped") from None
 
     def _open_and_close_guests(self, change: HostAssignments) -> None:
-        wanted = {guest_name(config): config for config in change.actors_to_open}
+        wanted = {primary_or_replica_name(config): config for config in change.actors_to_open}
         unwanted = (
             [name for name in self._assigned_guests if name not in wanted] if change.is_complete_list else ()
         )
@@ -132,8 +137,8 @@ class GuestSupervisor:
                 self._assign_guest(name, config, change)
         if change.is_complete_list:
             self._ignore_assignments_through_version = change.version
-            if change.full_list_request_id == self.pending_registry_sync_id:
-                self.pending_registry_sync_id = 0
+            if change.full_list_request_id == self.pending_assignments_request_id:
+                self.pending_assignments_request_id = 0
         self._start_waiting_guests()
 
     def _is_newer_assignment(self, name: str, version: int) -> bool:
@@ -147,13 +152,13 @@ class GuestSupervisor:
             self._stop_guest(guest)
         self._closed_guest_assignment_versions[name] = version
         self._closed_guest_assignment_versions.move_to_end(name)
-        if len(self._closed_guest_assignment_versions) > MAX_CLOSED_GUEST_RECORDS:
+        if len(self._closed_guest_assignment_versions) > MAX_REMEMBERED_CLOSED_GUESTS:
             self._ignore_assignments_through_version = max(
                 self._ignore_assignments_through_version,
                 self._closed_guest_assignment_versions.popitem(last=False)[1],
             )
 
-    def _assign_guest(self, name: str, config: GuestConfig, change: HostAssignments) -> None:
+    def _assign_guest(self, name: str, config: PrimaryOrReplicaConfig, change: HostAssignments) -> None:
         known, failures = self._assigned_guests.get(name), 0
         if known is not None and known.config.database_id == config.database_id:
             if not self._needs_restart(known, change):
@@ -167,9 +172,9 @@ class GuestSupervisor:
         self._closed_guest_assignment_versions.pop(name, None)
         guest = self._assigned_guests[name] = Guest(config, change.version, failures)
         if change.is_complete_list:
-            (self._background_start_queue if known is None else self._on_demand_start_queue)[guest] = None
+            (self._background_start_queue if known is None else self._priority_start_queue)[guest] = None
         elif name in self._stopping_guests:
-            self._on_demand_start_queue[guest] = None
+            self._priority_start_queue[guest] = None
         else:  # the registry limits how many databases wake at a time
             self._start_guest(guest)
 
@@ -179,26 +184,30 @@ class GuestSupervisor:
         is_quiesced = (
             guest.state is GuestState.RUNNING and guest.service is not None and guest.service.is_fenced
         )
-        if is_quiesced and registry_epoch_of(change.version) > registry_epoch_of(guest.assignment_version):
+        if is_quiesced and registry_epoch_from_version(change.version) > registry_epoch_from_version(
+            guest.assignment_version
+        ):
             return True
         if (
             change.is_complete_list
         ):  # only a list that was read after the guest ended says that it still belongs here
-            return 0 < self._restart_requests.get(guest, 0) <= change.full_list_request_id
-        return guest in self._restart_requests or (guest.service is not None and guest.service.is_fenced)
+            return 0 < self._restart_request_ids_by_guest.get(guest, 0) <= change.full_list_request_id
+        return guest in self._restart_request_ids_by_guest or (
+            guest.service is not None and guest.service.is_fenced
+        )
 
-    def _request_registry_sync(self) -> int:
-        self._registry_sync_request_count = self.pending_registry_sync_id = (
-            self._registry_sync_request_count + 1
+    def _request_all_assignments(self) -> int:
+        self._assignments_request_count = self.pending_assignments_request_id = (
+            self._assignments_request_count + 1
         )
         self._notify_registry()
-        return self.pending_registry_sync_id
+        return self.pending_assignments_request_id
 
     # Starting
 
     def _start_waiting_guests(self) -> None:
         for queue, limit in (
-            (self._on_demand_start_queue, MAX_CONCURRENT_ON_DEMAND_STARTS),
+            (self._priority_start_queue, MAX_CONCURRENT_PRIORITY_STARTS),
             (self._background_start_queue, MAX_CONCURRENT_BACKGROUND_STARTS),
         ):
             while len(self._opening_guests) < limit:
@@ -211,15 +220,15 @@ class GuestSupervisor:
     def _start_guest(self, guest: Guest) -> None:
         guest.started_at = boottime()
         self._opening_guests.add(guest)
-        self._host.spawn(
+        self._host_actor.spawn(
             self._wait_until_guest_is_open(
-                guest, guest.start(self._host, self._process_context, self._on_guest_ended)
+                guest, guest.start(self._host_actor, self._process_context, self._on_guest_ended)
             )
         )
 
     async def _wait_until_guest_is_open(self, guest: Guest, service: PrimaryOrReplica) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(GUEST_START_SLOT_TIMEOUT_SECONDS):
+            async with asyncio.timeout(MAX_START_SLOT_HOLD_SECONDS):
                 await service.up()
         self._opening_guests.discard(guest)
         self._start_waiting_guests()
@@ -240,16 +249,20 @@ class GuestSupervisor:
             guest.consecutive_failures = 0
         delay = RESTART_BACKOFF.delay_seconds(guest.consecutive_failures, machine.current_machine.random())
         guest.consecutive_failures += 1
-        self._host.spawn(self._request_restart(guest, delay))
+        self._host_actor.spawn(self._request_restart(guest, delay))
 
     async def _request_restart(self, guest: Guest, delay: float) -> None:
         await guest.stopped_event.wait()
         await asyncio.sleep(delay)
         if self._assigned_guests.get(guest.name) is guest:
-            self._restart_requests[guest] = self._request_registry_sync()
+            self._restart_request_ids_by_guest[guest] = self._request_all_assignments()
 
     def _stop_guest(self, guest: Guest) -> None:
-        for queue in (self._on_demand_start_queue, self._background_start_queue, self._restart_requests):
+        for queue in (
+            self._priority_start_queue,
+            self._background_start_queue,
+            self._restart_request_ids_by_guest,
+        ):
             queue.pop(guest, None)
         if guest.state >= GuestState.STOPPING:
             return
@@ -258,30 +271,32 @@ class GuestSupervisor:
         try:
             guest.fence()
         except Exception as error:  # noqa: BLE001 - a service that may still respond must not outlive this call
-            self._host.environment.crash(error)
+            self._host_actor.environment.crash(error)
         task = asyncio.get_running_loop().create_task(self._finish_stopping_guest(guest))
         self._stop_tasks.add(task)
         task.add_done_callback(self._stop_tasks.discard)
 
     async def _finish_stopping_guest(self, guest: Guest) -> None:
-        overdue = asyncio.get_running_loop().call_later(limits.STUCK_SECONDS, self._report_stuck_guest, guest)
+        overdue = asyncio.get_running_loop().call_later(
+            limits.STUCK_SECONDS, self._report_guest_stuck_stopping, guest
+        )
         try:
             await guest.stop()
         except Error:  # a thread still uses the files, so the directory stays locked
-            self._report_stuck_guest(guest)
+            self._report_guest_stuck_stopping(guest)
         except Exception as error:  # noqa: BLE001 - a bug has left the files in an unknown state
-            self._host.environment.crash(error)
+            self._host_actor.environment.crash(error)
         else:
             self.stopped_guest_count += 1
             if self._stopping_guests.get(guest.name) is guest:
                 del self._stopping_guests[guest.name]
-                self.stuck_guest_names.pop(guest.name, None)
+                self.guest_names_stuck_stopping.pop(guest.name, None)
             self._start_waiting_guests()
         finally:
             overdue.cancel()
 
-    def _report_stuck_guest(self, guest: Guest) -> None:
-        self.stuck_guest_names[guest.name] = None
+    def _report_guest_stuck_stopping(self, guest: Guest) -> None:
+        self.guest_names_stuck_stopping[guest.name] = None
         self._notify_registry()
 
     def fence(self) -> None:

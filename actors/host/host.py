@@ -12,9 +12,9 @@ import msgspec
 
 from raylite.actors.host.followers import FollowerMonitor
 from raylite.actors.host.guests import GuestSupervisor
-from raylite.actors.host.load import BookmarkReporter, LoadSampler
-from raylite.actors.host.monitor import GuestMonitor
-from raylite.actors.host.uploads import flush_all_primaries
+from raylite.actors.host.load import GuestActivitySampler, GuestPositionReporter
+from raylite.actors.host.monitor import GuestStatusMonitor
+from raylite.actors.host.uploads import flush_primaries_to_cold_storage
 from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform import machine, threads
 from raylite.actors.ports.cluster import ActorEnvironment
@@ -27,7 +27,7 @@ from raylite.policies.system import Settings
 
 FILE_DESCRIPTORS_PER_GUEST: Final = 16
 """File descriptors that are set aside for each guest."""
-GUEST_BUFFER_BUDGET_BYTES: Final = 1 << 30
+TOTAL_GUEST_BUFFER_BUDGET_BYTES: Final = 1 << 30
 """Memory that a host allows for all its guests' buffered log chunks, idempotency keys and bookmark histories."""
 _MEMORY_RELEASE_INTERVAL_SECONDS: Final = 10.0
 """Shortest interval at which the memory of closed guests is returned to the operating system."""
@@ -52,7 +52,9 @@ class Host(ActorService):
         self, name: str, region: str, settings: Settings, environment: ActorEnvironment, descriptors: int = 0
     ) -> None:
         super().__init__(name, region, settings, environment)
-        descriptors = descriptors or machine.current_machine.descriptor_limit() - _RESERVED_FILE_DESCRIPTORS
+        descriptors = (
+            descriptors or machine.current_machine.file_descriptor_limit() - _RESERVED_FILE_DESCRIPTORS
+        )
         self._max_guests = max(
             1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST)
         )
@@ -60,14 +62,14 @@ class Host(ActorService):
         self._registry_report_due_event = asyncio.Event()
         self.guests = GuestSupervisor(self, self._process_context, self._registry_report_due_event.set)
         self._follower_monitor = FollowerMonitor(self, self._running_primaries)
-        self._load_sampler, self._bookmark_reporter, self._guest_monitor = (
-            LoadSampler(),
-            BookmarkReporter(),
-            GuestMonitor(),
+        self._load_sampler, self._guest_bookmark_reporter, self._guest_status_monitor = (
+            GuestActivitySampler(),
+            GuestPositionReporter(),
+            GuestStatusMonitor(),
         )
         self._registry_report_due_event.set()
         self.spawn(self._follower_monitor.run())
-        self.spawn(self._check_guests_periodically())
+        self.spawn(self._refresh_statuses_periodically())
         self.spawn(self._release_memory_periodically())
 
     async def assign(self, change: HostAssignments) -> None:
@@ -90,9 +92,9 @@ class Host(ActorService):
         guests = self.guests
         idle, busy = self._load_sampler.sample(guests.running_guests(), frozenset(kept))
         return HostReport(
-            self._current_guest_capacity(),
-            guests.pending_registry_sync_id,
-            tuple(guests.stuck_guest_names),
+            self._max_guests_within_memory_budget(),
+            guests.pending_assignments_request_id,
+            tuple(guests.guest_names_stuck_stopping),
             idle,
             busy,
             self._follower_monitor.silent_followers,
@@ -103,7 +105,7 @@ class Host(ActorService):
 
         `source` and `version` come from the response to that call.
         """
-        return self._bookmark_reporter.changes_since(source, version, self.guests.running_guests())
+        return self._guest_bookmark_reporter.changes_since(source, version, self.guests.running_guests())
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
         """Call a method of the named hosted primary or replica, as Ray would call it on a dedicated actor.
@@ -113,7 +115,7 @@ class Host(ActorService):
         service = await self.guests.wait_for_running_guest(actor)
         return GuestMissing() if service is None else await getattr(service, method)(*arguments)
 
-    def find_guest(self, actor: str) -> ActorService | None:
+    def find_hosted_actor(self, actor: str) -> ActorService | None:
         """Return the running primary or replica with this name, or None."""
         return self.guests.find_running_guest(actor)
 
@@ -128,16 +130,18 @@ class Host(ActorService):
             databases=len(self.guests),
             capacity=self._max_guests,
             problems=self.listen_port_errors(),
-            work=msgspec.structs.replace(self.query_responder.query_totals),
+            work=msgspec.structs.replace(self.query_responder.overall_query_statistics),
         )
-        return self._guest_monitor.summarize_host_status(own)
+        return self._guest_status_monitor.summarize_host_status(own)
 
     async def busiest_guest_statuses(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
         """Return the statuses of the busiest hosted primaries and replicas whose databases match `pattern`.
 
         Those of the databases in `names` are always included.
         """
-        return await self._guest_monitor.busiest_guest_statuses(self.guests.running_guests(), pattern, names)
+        return await self._guest_status_monitor.busiest_guest_statuses(
+            self.guests.running_guests(), pattern, names
+        )
 
     async def queries(self) -> list[QueryInFlight]:
         """Return the queries in progress on all hosted primaries and replicas."""
@@ -148,7 +152,7 @@ class Host(ActorService):
 
         Returns the reason for each failure, by the primary's name.
         """
-        return await flush_all_primaries(self._running_primaries())
+        return await flush_primaries_to_cold_storage(self._running_primaries())
 
     def fence(self) -> None:
         """Make this host actor and all its primaries and replicas stop serving at once."""
@@ -164,23 +168,25 @@ class Host(ActorService):
         await super().stop()
         await self._process_context.stop()
 
-    def _current_guest_capacity(self) -> int:
+    def _max_guests_within_memory_budget(self) -> int:
         """Return how many primaries and replicas this host actor can hold.
 
         The number is reduced while their buffers exceed the memory budget, so that idle ones hibernate.
         """
         buffer_bytes = sum(one.memory_bytes for one in self.guests.running_guests())
-        if buffer_bytes <= GUEST_BUFFER_BUDGET_BYTES:
+        if buffer_bytes <= TOTAL_GUEST_BUFFER_BUDGET_BYTES:
             return self._max_guests
-        return max(1, min(self._max_guests, len(self.guests) * GUEST_BUFFER_BUDGET_BYTES // buffer_bytes))
+        return max(
+            1, min(self._max_guests, len(self.guests) * TOTAL_GUEST_BUFFER_BUDGET_BYTES // buffer_bytes)
+        )
 
     def _running_primaries(self) -> Iterator[Primary]:
         return (one for one in self.guests.running_guests() if isinstance(one, Primary))
 
-    async def _check_guests_periodically(self) -> None:
+    async def _refresh_statuses_periodically(self) -> None:
         while True:
             await asyncio.sleep(limits.METRICS_SECONDS)
-            await self._guest_monitor.refresh_due_guest_statuses(self.guests.running_guests())
+            await self._guest_status_monitor.refresh_due_guest_statuses(self.guests.running_guests())
 
     async def _release_memory_periodically(self) -> None:
         """Periodically return the memory of stopped primaries and replicas to the operating system.
@@ -193,4 +199,4 @@ class Host(ActorService):
             await asyncio.sleep(_MEMORY_RELEASE_INTERVAL_SECONDS)
             if closed != self.guests.stopped_guest_count:
                 closed = self.guests.stopped_guest_count
-                await threads.run_in_thread(machine.current_machine.release_memory)
+                await threads.run_in_thread(machine.current_machine.release_free_heap_pages)

@@ -19,21 +19,21 @@ MAX_REPORTED_BUSY_GUESTS: Final = 8
 _MIN_QUERY_RATE_WINDOW_SECONDS: Final = 0.5
 """The shortest period over which a guest's queries per second are measured."""
 
-GuestRanking = tuple[tuple[str, float], ...]
+GuestActivityRanking = tuple[tuple[str, float], ...]
 """Names of guests, each with its idle seconds or its queries per second, largest first."""
 
 
-class LoadSampler:
+class GuestActivitySampler:
     """Ranks a host actor's primaries and replicas by their idle time and by their rate of queries."""
 
     def __init__(self) -> None:
         self._last_sampled_at = boottime()
         self._query_counts_at_last_sample: dict[str, int] = {}
-        self._busiest_guests: GuestRanking = ()
+        self._busiest_guests: GuestActivityRanking = ()
 
     def sample(
         self, services: Iterable[PrimaryOrReplica], kept: Container[str]
-    ) -> tuple[GuestRanking, GuestRanking]:
+    ) -> tuple[GuestActivityRanking, GuestActivityRanking]:
         """Return two rankings of the hosted primaries and replicas: by idle seconds, and by queries per second.
 
         The first leaves out those named in `kept`.
@@ -48,7 +48,7 @@ class LoadSampler:
         if seconds_passed >= _MIN_QUERY_RATE_WINDOW_SECONDS:
             before, self._query_counts_at_last_sample = (
                 self._query_counts_at_last_sample,
-                {one.name: one.query_responder.query_totals.queries for one in running},
+                {one.name: one.query_responder.overall_query_statistics.queries for one in running},
             )
             rates = (
                 (name, added / seconds_passed)
@@ -56,17 +56,17 @@ class LoadSampler:
                 if (added := count - before.get(name, 0)) > 0
             )
             self._busiest_guests, self._last_sampled_at = (
-                _top_guests(MAX_REPORTED_BUSY_GUESTS, rates),
+                _highest_ranked_guests(MAX_REPORTED_BUSY_GUESTS, rates),
                 boottime(),
             )
-        return _top_guests(MAX_REPORTED_IDLE_GUESTS, idle), self._busiest_guests
+        return _highest_ranked_guests(MAX_REPORTED_IDLE_GUESTS, idle), self._busiest_guests
 
 
-def _top_guests(count: int, pairs: Iterable[tuple[str, float]]) -> GuestRanking:
+def _highest_ranked_guests(count: int, pairs: Iterable[tuple[str, float]]) -> GuestActivityRanking:
     return tuple(heapq.nlargest(count, pairs, key=itemgetter(1)))
 
 
-class BookmarkReporter:
+class GuestPositionReporter:
     """Reports the changed log positions of a host actor's primaries and replicas.
 
     The routing actor computes replica lag from them.

@@ -11,7 +11,7 @@ import msgspec
 from raylite.actors.host.guest import PrimaryOrReplica
 from raylite.actors.platform import log
 from raylite.policies import limits
-from raylite.policies.patterns import matches_pattern
+from raylite.policies.patterns import name_matches_glob
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of_actor
 
@@ -23,24 +23,28 @@ MAX_LISTED_BUSIEST_GUESTS: Final = 100
 """The most guests that a host lists as its busiest, for `raylite top` and the web page."""
 
 
-class GuestMonitor:
+class GuestStatusMonitor:
     """Collects the statuses of the primaries and replicas in one host actor.
 
     It checks mainly those that are active, starting or unhealthy, so that idle ones cost almost nothing.
     """
 
     def __init__(self) -> None:
-        self._last_statuses: dict[PrimaryOrReplica, ActorStatus] = {}
-        self._new_guests: set[PrimaryOrReplica] = set()
+        self._last_status_by_guest: dict[PrimaryOrReplica, ActorStatus] = {}
+        self._just_started_guests: set[PrimaryOrReplica] = set()
         self._recent_query_counts: dict[PrimaryOrReplica, int] = {}
         self._max_replica_lag_ms = 0.0
 
-    def _statuses_excluding_new_guests(self) -> list[ActorStatus]:
+    def _statuses_except_just_started(self) -> list[ActorStatus]:
         """Return the last status of each hosted primary or replica that was checked more than once.
 
         Those that have just started are left out, because a busy host actor always has some.
         """
-        return [status for one, status in self._last_statuses.items() if one not in self._new_guests]
+        return [
+            status
+            for one, status in self._last_status_by_guest.items()
+            if one not in self._just_started_guests
+        ]
 
     def summarize_host_status(self, host: ActorStatus) -> ActorStatus:
         """Return the host actor's status with a summary of its primaries and replicas added.
@@ -48,8 +52,8 @@ class GuestMonitor:
         The summary has their problems, total sizes and largest lag, and the follower counts of the primary
         that is closest to losing its quorum.
         """
-        guests = self._last_statuses.values()
-        primaries = (one for one in self._statuses_excluding_new_guests() if one.needed)
+        guests = self._last_status_by_guest.values()
+        primaries = (one for one in self._statuses_except_just_started() if one.needed)
         weakest = min(primaries, key=lambda one: one.answering - one.needed, default=host)
         return msgspec.structs.replace(
             host,
@@ -72,12 +76,14 @@ class GuestMonitor:
         """
 
         def rank(one: PrimaryOrReplica) -> tuple[int, float]:
-            last = self._last_statuses.get(one)
-            since_check = one.query_responder.query_totals.queries - (last.work.queries if last else 0)
+            last = self._last_status_by_guest.get(one)
+            since_check = one.query_responder.overall_query_statistics.queries - (
+                last.work.queries if last else 0
+            )
             return self._recent_query_counts.get(one, 0) + since_check, -one.idle_timer.idle_seconds
 
         running = [*services]
-        matching = (one for one in running if matches_pattern(database_of_actor(one.name), pattern))
+        matching = (one for one in running if name_matches_glob(database_of_actor(one.name), pattern))
         chosen = heapq.nlargest(MAX_LISTED_BUSIEST_GUESTS, matching, key=rank)
         chosen += [one for one in running if database_of_actor(one.name) in names]
         return [await _copy_guest_status(one) for one in dict.fromkeys(chosen)]
@@ -86,7 +92,7 @@ class GuestMonitor:
     def problems(self) -> tuple[str, ...]:
         """The problems of the hosted primaries and replicas at the last check. A shared problem appears once."""
         guests_of: dict[str, list[str]] = {}
-        for status in self._statuses_excluding_new_guests():
+        for status in self._statuses_except_just_started():
             for problem in status.problems:
                 guests_of.setdefault(problem, []).append(status.actor)
         lines = [
@@ -103,27 +109,32 @@ class GuestMonitor:
         Each call also reads a few idle ones, in turn.
         """
         running = dict.fromkeys(one for one in services if not one.is_fenced)
-        self._last_statuses = {one: status for one, status in self._last_statuses.items() if one in running}
-        due = dict.fromkeys([*self._last_statuses][:_IDLE_GUESTS_PER_STATUS_CHECK])
+        self._last_status_by_guest = {
+            one: status for one, status in self._last_status_by_guest.items() if one in running
+        }
+        due = dict.fromkeys([*self._last_status_by_guest][:_IDLE_GUESTS_PER_STATUS_CHECK])
         for one in running:
-            last = self._last_statuses.get(one)
+            last = self._last_status_by_guest.get(one)
             if (
                 last is None
-                or one in self._new_guests
+                or one in self._just_started_guests
                 or last.problems
                 or one.idle_timer.idle_seconds < 2 * limits.METRICS_SECONDS
             ):
                 due[one] = None
-        new, self._new_guests = self._new_guests, {one for one in due if one not in self._last_statuses}
+        new, self._just_started_guests = (
+            self._just_started_guests,
+            {one for one in due if one not in self._last_status_by_guest},
+        )
         self._recent_query_counts, self._max_replica_lag_ms = {}, 0.0
         for one in due:
             status = await _copy_guest_status(one)
-            before = self._last_statuses.pop(one, _EMPTY_STATUS)
-            self._last_statuses[one] = status
+            before = self._last_status_by_guest.pop(one, _EMPTY_STATUS)
+            self._last_status_by_guest[one] = status
             self._recent_query_counts[one] = status.work.queries - before.work.queries
             if before.bookmark not in ("", status.bookmark):  # otherwise the lag describes an old write
                 self._max_replica_lag_ms = max(self._max_replica_lag_ms, status.lag_ms or 0.0)
-            if one not in self._new_guests:
+            if one not in self._just_started_guests:
                 for event in log.status_change_events(_EMPTY_STATUS if one in new else before, status):
                     log.write_event(event)
 

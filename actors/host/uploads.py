@@ -11,11 +11,11 @@ from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.errors import Error
 
-MAX_CONCURRENT_FLUSHES: Final = 32
+MAX_CONCURRENT_PRIMARY_UPLOADS: Final = 32
 """The most primaries of one host that flush to cold storage at a time. They share the host's upload threads."""
 
 
-async def flush_all_primaries(primaries: Iterable[Primary]) -> dict[str, str]:
+async def flush_primaries_to_cold_storage(primaries: Iterable[Primary]) -> dict[str, str]:
     """Upload each primary's committed writes to cold storage. Return the reasons for failures, by primary name.
 
     All uploads together may take `limits.COLD_FLUSH_TIMEOUT_SECONDS`.
@@ -35,5 +35,5 @@ async def flush_all_primaries(primaries: Iterable[Primary]) -> dict[str, str]:
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(limits.COLD_FLUSH_TIMEOUT_SECONDS):
-            await asyncio.gather(*(work() for _ in range(MAX_CONCURRENT_FLUSHES)))
+            await asyncio.gather(*(work() for _ in range(MAX_CONCURRENT_PRIMARY_UPLOADS)))
     return failures

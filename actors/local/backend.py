@@ -25,7 +25,7 @@ class InProcessBackend:
     def __init__(self, path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> None:
         self.data_directory, self._run_coroutine = path, run
         self.system = LocalSystem(path)
-        self.peers = PeerActorClient(self.system.call_process)
+        self.peers = PeerActorClient(self.system.call_top_level_actor)
 
     def start(self, overrides: Mapping[str, Any]) -> Settings:
         """Start the system, and return the settings for its clients."""

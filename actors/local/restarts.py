@@ -14,7 +14,7 @@ from raylite.policies.backoff import Backoff
 
 RESTART_BACKOFF: Final = Backoff(0.1, 10.0)
 """Delays of the restarts of an actor that keeps failing."""
-BACKOFF_RESET_SECONDS: Final = 30.0
+UPTIME_TO_RESET_BACKOFF_SECONDS: Final = 30.0
 """Time without a failure after which an actor's earlier failures are forgotten."""
 
 
@@ -22,7 +22,7 @@ class RestartScheduler:
     """Restarts an actor at once after its first failure, and after a growing delay if it keeps failing."""
 
     def __init__(self) -> None:
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._restart_timers_by_actor: dict[str, asyncio.TimerHandle] = {}
         self._recent_failures_by_actor: dict[str, tuple[int, float]] = {}
         """The number of an actor's consecutive failures, and the time of the last one."""
 
@@ -33,27 +33,27 @@ class RestartScheduler:
         self._recent_failures_by_actor = {
             one: last
             for one, last in self._recent_failures_by_actor.items()
-            if now - last[1] < BACKOFF_RESET_SECONDS
+            if now - last[1] < UPTIME_TO_RESET_BACKOFF_SECONDS
         }
         earlier, _ = self._recent_failures_by_actor.get(name, (0, now))
         self._recent_failures_by_actor[name] = earlier + 1, now
         self.cancel(name)
         if earlier:
             delay = RESTART_BACKOFF.delay_seconds(earlier - 1, machine.current_machine.random())
-            self._timers[name] = loop.call_later(delay, self._on_restart_due, name, start)
+            self._restart_timers_by_actor[name] = loop.call_later(delay, self._on_restart_due, name, start)
         else:
             start()
 
     def cancel(self, name: str) -> None:
         """Drop an actor's pending restart, if there is one."""
-        if (timer := self._timers.pop(name, None)) is not None:
+        if (timer := self._restart_timers_by_actor.pop(name, None)) is not None:
             timer.cancel()
 
     def cancel_all(self) -> None:
         """Drop all pending restarts."""
-        for name in [*self._timers]:
+        for name in [*self._restart_timers_by_actor]:
             self.cancel(name)
 
     def _on_restart_due(self, name: str, start: Callable[[], object]) -> None:
-        del self._timers[name]
+        del self._restart_timers_by_actor[name]
         start()

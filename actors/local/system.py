@@ -28,8 +28,8 @@ from raylite.actors.ports.actors import (
 from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.ports.rpc import (
-    NOT_RUNNING_REASON,
-    describe_actor,
+    ACTOR_NOT_RUNNING_REASON,
+    actor_display_name,
     make_actor_proxy,
     route_calls_through_host,
 )
@@ -42,15 +42,15 @@ from raylite.actors.startup import data_format
 from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.actors.startup.machine_check import check_local_machine
-from raylite.actors.stream.codec import decode_payload, encode_payload
-from raylite.actors.stream.handshake import derive_key
+from raylite.actors.startup.machine_check import check_local_ports_and_disk
+from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
+from raylite.actors.stream.handshake import derive_auth_key
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.config import checked_config
+from raylite.policies.config import config_with_overrides
 from raylite.policies.errors import Error, NotAllowed, Unreachable
-from raylite.policies.hosting import HOST_NAME_PREFIX
-from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
@@ -94,17 +94,19 @@ class LocalSystem:
         `overrides` changes the stored settings. See `start_system` for the errors.
         """
         self._loop = asyncio.get_running_loop()
-        await asyncio.to_thread(data_format.check_stored_formats, self._data_directory.path)
+        await asyncio.to_thread(data_format.check_stored_format_versions, self._data_directory.path)
         self._data_directory.lock()
-        await asyncio.to_thread(self._data_directory.wait_for_journal_locks)
-        checked_config(overrides, self._data_directory.read_config())  # fail before anything is changed
+        await asyncio.to_thread(self._data_directory.wait_until_journals_unlocked)
+        config_with_overrides(
+            overrides, self._data_directory.read_config()
+        )  # fail before anything is changed
         record = self._data_directory.ensure_system_record((self._data_directory.read_contents(),))
         key, cold = (
-            derive_key(record.secret.encode(), record.system_id),
+            derive_auth_key(record.secret.encode(), record.system_id),
             claim_cold_storage(self._data_directory, record, ""),
         )
         path, regions = str(self._data_directory.path), Regions()
-        retention = self._data_directory.update_retention_seconds(0)
+        retention = self._data_directory.update_cold_retention_seconds(0)
         settings = Settings(
             record.system_id,
             path,
@@ -117,16 +119,16 @@ class LocalSystem:
             retention,
             self._data_directory.update_config(overrides),
         )
-        await asyncio.to_thread(check_local_machine, settings, _LOOPBACK_ADDRESS)
+        await asyncio.to_thread(check_local_ports_and_disk, settings, _LOOPBACK_ADDRESS)
         names = [follower_name(number) for number in range(limits.FOLLOWERS)]
         for name in names:
             self._start_follower(name, settings)
         await asyncio.gather(
-            *(self.call_process(name, "endpoint") for name in names)
+            *(self.call_top_level_actor(name, "endpoint") for name in names)
         )  # waits until their journals are open
         members = (
-            self._data_directory.read_first_registry_members()
-            or await self._choose_first_registry_members(record, names)
+            self._data_directory.read_initial_registry_followers()
+            or await self._create_registry_membership(record, names)
         )
         base = log_start_after_recovery(record.rebuilt, members) if record.rebuilt else None
         answers = [
@@ -144,7 +146,9 @@ class LocalSystem:
             REGISTRY_ACTOR_NAME,
             lambda environment: Registry(config, settings, environment, cluster, sites, record.rebuilt),
         )
-        await self.call_process(REGISTRY_ACTOR_NAME, "ready", seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
+        await self.call_top_level_actor(
+            REGISTRY_ACTOR_NAME, "ready", seconds=limits.ACTOR_START_TIMEOUT_SECONDS
+        )
         return settings
 
     def _start_follower(self, name: str, settings: Settings) -> None:
@@ -153,19 +157,19 @@ class LocalSystem:
             lambda environment: Follower(name, LOCAL_NODE, follower_directory(name), settings, environment),
         )
 
-    async def _choose_first_registry_members(self, record: SystemRecord, names: Sequence[str]) -> Members:
+    async def _create_registry_membership(self, record: SystemRecord, names: Sequence[str]) -> Members:
         joined = [await self._call_follower(name, m.Join(record.registry_id)) for name in names]
         named = zip(names, joined, strict=True)
         members = Members(
             tuple(Member(name, one.incarnation) for name, one in named if isinstance(one, m.Joined))
         )
-        self._data_directory.store_first_registry_members(members)
+        self._data_directory.store_initial_registry_followers(members)
         return members
 
     async def _call_follower(self, follower: str, message: m.FollowerRequest) -> object:
         """Send a message to a follower, and return its response."""
-        answer: bytes = await self.call_process(follower, "ask", encode_payload(message))
-        return decode_payload(answer)
+        answer: bytes = await self.call_top_level_actor(follower, "ask", encode_wire_message(message))
+        return decode_wire_message(answer)
 
     def start_actor(self, name: str, make: Callable[[_LocalActorEnvironment], Any]) -> None:
         """Create an actor with the factory `make`, unless an actor with this name is already running."""
@@ -187,7 +191,7 @@ class LocalSystem:
         if name in self._actors_by_name:
             await self._remove_and_fence_actor(name).stop()
 
-    def stop_actor_instance(self, name: str, environment: _LocalActorEnvironment) -> None:
+    def stop_actor_if_same_instance(self, name: str, environment: _LocalActorEnvironment) -> None:
         """Stop an actor at its own request. A newer instance with the same name keeps running.
 
         The environment object identifies the instance that made the request.
@@ -236,16 +240,16 @@ class LocalSystem:
     @property
     def host_actor_names(self) -> list[str]:
         """The names of all host actors, each of which runs many primaries and replicas."""
-        return [name for name in self._actors_by_name if name.startswith(HOST_NAME_PREFIX)]
+        return [name for name in self._actors_by_name if name.startswith(HOST_ACTOR_NAME_PREFIX)]
 
     def is_actor_running(self, name: str) -> bool:
         """Return whether the named actor is running."""
         return name in self._actors_by_name
 
-    async def call_process(
+    async def call_top_level_actor(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
     ) -> Any:
-        """Call a method of a named top-level actor, from any event loop. Implements `ActorCall`.
+        """Call a method of a named top-level actor, from any event loop. Implements `ActorMethodCaller`.
 
         It does not reach the primaries and replicas that run inside a host actor.
         """
@@ -257,20 +261,21 @@ class LocalSystem:
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
         except TimeoutError:
             raise Unreachable(
-                describe_actor(actor), f"no response to the {method!r} request within {seconds:g} s"
+                actor_display_name(actor), f"no response to the {method!r} request within {seconds:g} s"
             ) from None
 
     async def _invoke_actor_method(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
         service = self._actors_by_name.get(actor)
         if service is None:
-            raise Unreachable(describe_actor(actor), NOT_RUNNING_REASON)
+            raise Unreachable(actor_display_name(actor), ACTOR_NOT_RUNNING_REASON)
         try:
             return await getattr(service, method)(*arguments)
         except Error:
             raise
         except Exception as error:
             raise Unreachable(
-                describe_actor(actor), f"the {method!r} request failed with {type(error).__name__}: {error}"
+                actor_display_name(actor),
+                f"the {method!r} request failed with {type(error).__name__}: {error}",
             ) from error
 
     async def stop(self) -> None:
@@ -297,25 +302,25 @@ class _LocalActorEnvironment:
 
     def __init__(self, system: LocalSystem, name: str) -> None:
         self._system, self._actor_name = system, name
-        self.peers = PeerActorClient(system.call_process)
+        self.peers = PeerActorClient(system.call_top_level_actor)
 
     def node_address(self) -> str:
         return _LOOPBACK_ADDRESS
 
-    async def ensure_spare_worker_process(self, marker: Path) -> None:
+    async def ensure_idle_ray_worker(self, marker: Path) -> None:
         """Do nothing, because an actor needs no process of its own."""
 
-    def start_log_file(self, folder: Path, actor: str) -> None:
+    def start_logging_to_file(self, folder: Path, actor: str) -> None:
         """Do nothing, because the actors write to the program's own log."""
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Do nothing, because metrics are exported through Ray, which a local system does not use."""
 
     def request_exit(self) -> None:
-        self._system.stop_actor_instance(self._actor_name, self)
+        self._system.stop_actor_if_same_instance(self._actor_name, self)
 
     def exit(self) -> None:
-        self._system.stop_actor_instance(self._actor_name, self)
+        self._system.stop_actor_if_same_instance(self._actor_name, self)
 
     def crash(self, error: BaseException) -> None:
         self._system.crash_and_restart_actor(self._actor_name, self, error)
@@ -345,14 +350,16 @@ class _LocalCluster:
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> ActorInterfaceT:
         return make_actor_proxy(
-            kind, route_calls_through_host(self._system.call_process, host), name, seconds
+            kind, route_calls_through_host(self._system.call_top_level_actor, host), name, seconds
         )
 
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
         # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
-        descriptors = machine.current_machine.descriptor_limit() // 2 // self._settings.config.hosts_per_node
+        descriptors = (
+            machine.current_machine.file_descriptor_limit() // 2 // self._settings.config.hosts_per_node
+        )
         self._system.start_actor(
             name, lambda environment: Host(name, region, self._settings, environment, descriptors)
         )
@@ -407,7 +414,7 @@ class _LocalCluster:
     async def draining_nodes(self) -> Mapping[str, bool]:
         return {}
 
-    async def request_drain(self, node: str, is_requested: bool) -> None:
+    async def set_node_drain_requested(self, node: str, is_requested: bool) -> None:
         if is_requested:
             raise NotAllowed(
                 "draining a node of a `raylite.local()` system", "Such a system has no Ray nodes."
@@ -427,7 +434,7 @@ class _LocalCluster:
         sites: Sequence[FollowerLocation],
         *,
         spare: bool,
-        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+        scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
         return DiskScanResult(tuple(sites))
 

@@ -41,9 +41,9 @@ _REAP_TIMEOUT_SECONDS: Final = 1.0
 _DEFAULT_PIPE_READ_BYTES: Final = 64 << 10
 _LARGE_MESSAGE_READ_BYTES: Final = 1 << 20
 """The maximum size of one read from the pipe, once the message is known to be large."""
-_LENGTH_PREFIX: Final = struct.Struct("<Q")
+_MESSAGE_LENGTH_PREFIX: Final = struct.Struct("<Q")
 
-_BOOTSTRAP_SCRIPT: Final = """\
+_CHILD_STARTUP_SCRIPT: Final = """\
 import sys
 _, module, setup, descriptor, parent_pid, directory, *sys.path = sys.argv
 if directory:
@@ -84,13 +84,13 @@ class MessageCodec(Generic[ReceivedMessageT]):
 
     Attributes:
         max_message_bytes: The size of the largest message that this end accepts.
-        oversized_message_description: How an error describes a larger message.
+        message_name_in_size_error: How an error describes a larger message.
     """
 
     encoder: msgspec.msgpack.Encoder
     decoder: msgspec.msgpack.Decoder[ReceivedMessageT]
     max_message_bytes: int = sys.maxsize
-    oversized_message_description: str = "a message"
+    message_name_in_size_error: str = "a message"
 
 
 class MessageChannel(Generic[ReceivedMessageT]):
@@ -108,8 +108,8 @@ class MessageChannel(Generic[ReceivedMessageT]):
         data = bytearray()
         for message in messages:
             start = len(data)
-            self._codec.encoder.encode_into(message, data, start + _LENGTH_PREFIX.size)
-            _LENGTH_PREFIX.pack_into(data, start, len(data) - start - _LENGTH_PREFIX.size)
+            self._codec.encoder.encode_into(message, data, start + _MESSAGE_LENGTH_PREFIX.size)
+            _MESSAGE_LENGTH_PREFIX.pack_into(data, start, len(data) - start - _MESSAGE_LENGTH_PREFIX.size)
         sent = self._pipe.send(data)
         while sent < len(data):
             if check is not None:
@@ -122,14 +122,14 @@ class MessageChannel(Generic[ReceivedMessageT]):
         if not received:
             received += self._pipe.receive(wanted)
         while True:
-            if len(received) >= _LENGTH_PREFIX.size:
-                (size,) = _LENGTH_PREFIX.unpack_from(received)
+            if len(received) >= _MESSAGE_LENGTH_PREFIX.size:
+                (size,) = _MESSAGE_LENGTH_PREFIX.unpack_from(received)
                 if size > codec.max_message_bytes:
                     raise LimitExceeded(
-                        codec.oversized_message_description, size, codec.max_message_bytes, "bytes"
+                        codec.message_name_in_size_error, size, codec.max_message_bytes, "bytes"
                     )
-                if len(received) >= (end := _LENGTH_PREFIX.size + size):
-                    message = codec.decoder.decode(memoryview(received)[_LENGTH_PREFIX.size : end])
+                if len(received) >= (end := _MESSAGE_LENGTH_PREFIX.size + size):
+                    message = codec.decoder.decode(memoryview(received)[_MESSAGE_LENGTH_PREFIX.size : end])
                     del received[:end]
                     return message
                 wanted = min(end - len(received), _LARGE_MESSAGE_READ_BYTES)
@@ -164,7 +164,7 @@ class ChildProcess:
             sys.executable,
             *options,
             "-c",
-            _BOOTSTRAP_SCRIPT,
+            _CHILD_STARTUP_SCRIPT,
             module,
             msgspec.json.encode(setup).decode(),
         ]
@@ -246,7 +246,7 @@ class PipeToParent:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
         threading.Thread(
-            target=_exit_with_parent, args=(pid,), name=PARENT_WATCH_THREAD_NAME, daemon=True
+            target=_exit_when_parent_dies, args=(pid,), name=PARENT_WATCH_THREAD_NAME, daemon=True
         ).start()
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
@@ -261,7 +261,9 @@ class PipeToParent:
 
     def wait_for_data(self, seconds: float) -> bool:
         """Wait until `receive` would not block. Return False after `seconds`."""
-        return machine.current_machine.wait_until_ready(self._socket.fileno(), seconds, writing=False)
+        return machine.current_machine.wait_for_descriptor_ready(
+            self._socket.fileno(), seconds, writing=False
+        )
 
 
 def set_kill_alarm(seconds: float) -> None:
@@ -274,16 +276,16 @@ def clear_kill_alarm() -> None:
     signal.setitimer(signal.ITIMER_REAL, 0)
 
 
-def exit_child() -> NoReturn:
+def exit_child_process() -> NoReturn:
     """End this child. If it leads a process group, kill the whole group. Otherwise its exit status is 0."""
     with suppress(OSError):
         os.killpg(os.getpid(), signal.SIGKILL)
     os._exit(0)
 
 
-def _exit_with_parent(parent_pid: int) -> NoReturn:
+def _exit_when_parent_dies(parent_pid: int) -> NoReturn:
     # End of file on the socket is not enough: the child may be busy, and a fork of the parent can keep the socket open.
     # This thread also runs during a long SQLite step, because APSW releases the GIL.
     while os.getppid() == parent_pid:
         time.sleep(_PARENT_ALIVE_POLL_SECONDS)
-    exit_child()
+    exit_child_process()

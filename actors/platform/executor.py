@@ -19,23 +19,25 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 CallParams = ParamSpec("CallParams")
 ResultT = TypeVar("ResultT")
-_IDLE_TIMEOUT_SECONDS: Final = 5.0
+_THREAD_IDLE_TIMEOUT_SECONDS: Final = 5.0
 """A thread without work for this long exits. Starting another takes about 0.1 ms."""
 
 
 class DaemonExecutor(Executor):
     """Runs calls on up to `max_workers` daemon threads, which start on demand and exit when idle."""
 
-    def __init__(self, max_workers: int, name: str, idle_seconds: float = _IDLE_TIMEOUT_SECONDS) -> None:
+    def __init__(
+        self, max_workers: int, name: str, idle_seconds: float = _THREAD_IDLE_TIMEOUT_SECONDS
+    ) -> None:
         self._max_workers, self._thread_name_prefix, self._idle_timeout_seconds = (
             max_workers,
             name,
             idle_seconds,
         )
         self._is_shut_down = False
-        self._reset_process_state()
+        self._reset_workers_and_queue()
 
-    def _reset_process_state(self) -> None:
+    def _reset_workers_and_queue(self) -> None:
         self._call_queue: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = (
             queue.SimpleQueue()
         )
@@ -50,7 +52,7 @@ class DaemonExecutor(Executor):
         """Schedule a call. Raise `RuntimeError` after `shutdown`."""
         future: Future[ResultT] = Future()
         if self._pid != os.getpid():  # a forked child has none of the threads
-            self._reset_process_state()
+            self._reset_workers_and_queue()
         with self._lock:
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
@@ -153,7 +155,7 @@ def _run_and_set_future(future: Future[ResultT], work: Callable[[], ResultT]) ->
         future.set_exception(error)
 
 
-async def to_daemon_thread(work: Callable[[], ResultT]) -> ResultT:
+async def run_in_daemon_thread(work: Callable[[], ResultT]) -> ResultT:
     """Run `work` on a new daemon thread. Use it where the event loop's default executor belongs to the user."""
     executor = DaemonExecutor(1, "raylite-call")
     try:

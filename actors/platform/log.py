@@ -101,14 +101,14 @@ def status_change_events(before: ActorStatus, now: ActorStatus) -> Iterator[Even
     A difference is a new state, a new problem or a solved problem.
     """
     if (before.state, before.epoch) != (now.state, now.epoch):
-        yield _make_event("state", now.state, now)
-    for problem in _problem_messages_not_in(now.problems, before.problems):
-        yield _make_event("problem", problem, now)
-    for problem in _problem_messages_not_in(before.problems, now.problems):
-        yield _make_event("solved", problem, now)
+        yield _event_from_actor_status("state", now.state, now)
+    for problem in _subtract_problem_messages(now.problems, before.problems):
+        yield _event_from_actor_status("problem", problem, now)
+    for problem in _subtract_problem_messages(before.problems, now.problems):
+        yield _event_from_actor_status("solved", problem, now)
 
 
-def _problem_messages_not_in(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
+def _subtract_problem_messages(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
     """Return an actor's problem messages that are not among `others`.
 
     Problems that differ only in their numbers count as equal.
@@ -122,7 +122,7 @@ def _strip_numbers_from_message(problem: str) -> str:
     return _NUMBER_IN_MESSAGE_PATTERN.sub("", problem)
 
 
-def _make_event(event: str, text: str, status: ActorStatus) -> Event:
+def _event_from_actor_status(event: str, text: str, status: ActorStatus) -> Event:
     database = database_of_actor(status.actor) if status.role in ("primary", "replica") else ""
     return Event(event, text, status.role, status.region, database, status.epoch, status.bookmark)
 
@@ -145,7 +145,7 @@ def start_logging(folder: Path, actor: str) -> None:
     queued.setFormatter(_JsonFormatter(actor))
     _ROOT_LOGGER.addHandler(queued)
     _log_queue_listeners.append(
-        QueueListener(waiting, _SharedFileHandler(folder / LOG_FILE_NAME, delay=True), stderr)
+        QueueListener(waiting, _MultiprocessLogFileHandler(folder / LOG_FILE_NAME, delay=True), stderr)
     )
     _log_queue_listeners[0].start()
 
@@ -181,7 +181,7 @@ class _JsonFormatter(logging.Formatter):
         return msgspec.json.encode(head | more).decode()
 
 
-class _SharedFileHandler(WatchedFileHandler):
+class _MultiprocessLogFileHandler(WatchedFileHandler):
     """Appends to a log file that several processes share. The process that finds the file full rotates it."""
 
     def emit(self, record: logging.LogRecord) -> None:

@@ -29,8 +29,8 @@ from typing import Any, Final
 from raylite.actors.platform import kernel
 
 _kernel: Final = kernel.load_os_implementation()
-_kernel.adjust_process_defaults()
-_BOOT_CLOCK: Final = _kernel.BOOT_CLOCK
+_kernel.raise_open_file_limit()
+_BOOTTIME_CLOCK_ID: Final = _kernel.BOOTTIME_CLOCK_ID
 _MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest path of a Unix socket on macOS. Linux allows four more bytes."""
 
@@ -40,7 +40,7 @@ class Machine:
 
     def boottime(self) -> float:
         """Return seconds on the monotonic clock that leases use. It keeps counting while the machine is suspended."""
-        return time.clock_gettime(_BOOT_CLOCK)
+        return time.clock_gettime(_BOOTTIME_CLOCK_ID)
 
     def wall_us(self) -> int:
         """Return the wall clock in microseconds since 1970. It can be wrong, and can jump."""
@@ -64,7 +64,7 @@ class Machine:
         """Return a new event that threads can wait for."""
         return threading.Event()
 
-    def new_wakeup_lock(self) -> threading.Lock:
+    def new_acquired_lock(self) -> threading.Lock:
         """Return a lock that is already acquired, which one thread releases to wake another.
 
         It is cheaper than an event.
@@ -101,16 +101,16 @@ class Machine:
         """Make a file with all its metadata, or the names in a directory, survive a power failure."""
         _kernel.sync(descriptor)
 
-    def allocate(self, descriptor: int, offset: int, size: int) -> None:
+    def preallocate_file(self, descriptor: int, offset: int, size: int) -> None:
         """Extend a file with zeros to at least `offset + size` bytes, and reserve disk blocks for the new part.
 
         No other process may extend the file meanwhile.
         """
-        _kernel.allocate(descriptor, offset, size)
+        _kernel.preallocate_file(descriptor, offset, size)
 
-    def wait_until_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
+    def wait_for_descriptor_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
         """Wait until a pipe, socket or terminal can be read or written. Return False after `seconds`."""
-        return _kernel.wait_until_ready(descriptor, seconds, writing=writing)
+        return _kernel.wait_for_descriptor_ready(descriptor, seconds, writing=writing)
 
     def is_pipe_or_socket_peer_closed(self, descriptor: int) -> bool:
         """Return whether the other end of a pipe or socket is closed, without writing to it."""
@@ -132,42 +132,42 @@ class Machine:
 
         Return None if the operating system has no such sockets, or if the name is taken.
         """
-        return _kernel.listen_on_unix_socket(_local_socket_name(host, port))
+        return _kernel.listen_on_unix_socket(_unix_socket_name_for_address(host, port))
 
     def connect_to_unix_socket(self, host: str, port: int) -> socket.socket | None:
         """Connect without TCP to the listener at this address, if it is a process of this machine and this user.
 
         Return None if the caller must connect over TCP.
         """
-        return _kernel.connect_to_unix_socket(_local_socket_name(host, port))
+        return _kernel.connect_to_unix_socket(_unix_socket_name_for_address(host, port))
 
-    def set_tcp_timeout(self, connected: socket.socket, seconds: int) -> None:
+    def set_tcp_ack_timeout(self, connected: socket.socket, seconds: int) -> None:
         """Make a TCP connection fail once the other machine has acknowledged nothing for about `seconds`."""
-        _kernel.set_tcp_timeout(connected, seconds)
+        _kernel.set_tcp_ack_timeout(connected, seconds)
 
-    def descriptor_limit(self) -> int:
+    def file_descriptor_limit(self) -> int:
         """Return how many file descriptors this process may have open."""
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         return sys.maxsize if limit == resource.RLIM_INFINITY else limit
 
-    def limit_memory(self, extra_bytes: int) -> bool:
+    def limit_address_space_growth(self, extra_bytes: int) -> bool:
         """Make allocations fail once this process's address space has grown by `extra_bytes`.
 
         Return False if the operating system has no such limit. Another process must then watch `resident_bytes`.
         """
-        return _kernel.limit_memory(extra_bytes)
+        return _kernel.limit_address_space_growth(extra_bytes)
 
     def inherit_oom_score(self) -> None:
         """Make the kernel's OOM killer treat this process like its parent, if the kernel has one and allows it."""
         _kernel.inherit_oom_score()
 
-    def release_memory(self) -> None:
+    def release_free_heap_pages(self) -> None:
         """Return the free pages inside this process's heap to the operating system. Blocks for a moment."""
-        _kernel.release_memory()
+        _kernel.release_free_heap_pages()
 
-    def name_thread(self, name: str) -> None:
+    def set_current_thread_name(self, name: str) -> None:
         """Give the calling thread a name of at most seven characters, by which `thread_cpu_usage` finds it."""
-        _kernel.name_thread(name)
+        _kernel.set_current_thread_name(name)
 
     def thread_cpu_usage(self, pid: int, name: str) -> tuple[int | None, float]:
         """Return an activity counter and the CPU seconds of the named thread of a process.
@@ -195,7 +195,7 @@ class Machine:
         return secrets.token_bytes(size)
 
 
-def _local_socket_name(host: str, port: int) -> str:
+def _unix_socket_name_for_address(host: str, port: int) -> str:
     """Return the name of the Unix socket for a TCP address. Like that address, it is unique on its machine."""
     return f"raylite {host} {port}"
 

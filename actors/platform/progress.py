@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from raylite.actors.platform import machine
 
-LOOP_STALL_SECONDS: Final = 1.5
+LOOP_STALL_THRESHOLD_SECONDS: Final = 1.5
 """How long an event loop must go without running to count as hung."""
 _EVENT_LOOP_WAKEUP_INTERVAL_SECONDS: Final = 0.5
 _STALL_CHECK_SAMPLE_COUNT: Final = 15
@@ -19,19 +19,19 @@ _LOOP_THREAD_NAME: Final = "loop"
 
 
 class EventLoopHealth(NamedTuple):
-    """Whether an event loop has not run for `LOOP_STALL_SECONDS`, and the total CPU time that its thread has used."""
+    """Whether an event loop has not run for `LOOP_STALL_THRESHOLD_SECONDS`, and the total CPU time that its thread has used."""
 
     is_stalled: bool
     cpu_seconds: float = 0.0
 
 
 def enable_loop_stall_detection() -> None:
-    """Let other processes detect with `observe_event_loop` whether the running event loop hangs.
+    """Let other processes detect with `probe_event_loop_health` whether the running event loop hangs.
 
     This names the loop's thread and wakes it periodically, for as long as the loop lives.
     """
     loop = asyncio.get_running_loop()
-    machine.current_machine.name_thread(_LOOP_THREAD_NAME)
+    machine.current_machine.set_current_thread_name(_LOOP_THREAD_NAME)
 
     def tick() -> None:
         loop.call_later(_EVENT_LOOP_WAKEUP_INTERVAL_SECONDS, tick)
@@ -39,13 +39,13 @@ def enable_loop_stall_detection() -> None:
     tick()
 
 
-async def observe_event_loop(pid: int) -> EventLoopHealth:
-    """Return whether a process's event loop is stalled, after watching it for up to `LOOP_STALL_SECONDS`."""
+async def probe_event_loop_health(pid: int) -> EventLoopHealth:
+    """Return whether a process's event loop is stalled, after watching it for up to `LOOP_STALL_THRESHOLD_SECONDS`."""
     first, cpu_seconds = machine.current_machine.thread_cpu_usage(pid, _LOOP_THREAD_NAME)
     if first is None:
         return EventLoopHealth(False, cpu_seconds)
     for _ in range(_STALL_CHECK_SAMPLE_COUNT):  # counted, so that a pause of the whole machine is no evidence
-        await asyncio.sleep(LOOP_STALL_SECONDS / _STALL_CHECK_SAMPLE_COUNT)
+        await asyncio.sleep(LOOP_STALL_THRESHOLD_SECONDS / _STALL_CHECK_SAMPLE_COUNT)
         if machine.current_machine.thread_cpu_usage(pid, _LOOP_THREAD_NAME)[0] != first:
             return EventLoopHealth(False, cpu_seconds)
     return EventLoopHealth(True, cpu_seconds)

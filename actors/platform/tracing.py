@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 OPENTELEMETRY_SDK_MODULE: Final = "opentelemetry.sdk.trace"
 _TRACEPARENT_HEADER: Final = "traceparent"
-_MAX_SQL_CHARACTERS: Final = 200
+_MAX_SQL_CHARACTERS_IN_SPAN: Final = 200
 
 
 def start_client_span(query: Query, database: str) -> tuple[Query, Span]:
@@ -35,7 +35,7 @@ def start_client_span(query: Query, database: str) -> tuple[Query, Span]:
         attributes={
             "db.system.name": "sqlite",
             "db.namespace": database,
-            "db.query.text": sql[:_MAX_SQL_CHARACTERS],
+            "db.query.text": sql[:_MAX_SQL_CHARACTERS_IN_SPAN],
         },
     )
     carrier: dict[str, str] = {}

@@ -19,7 +19,7 @@ _DIGEST_BYTES: Final = 16
 
 
 @contextlib.contextmanager
-def translate_file_errors(path: Path) -> Generator[None]:
+def translate_temp_file_os_errors(path: Path) -> Generator[None]:
     """Convert a temporary file's `OSError` into `StorageFull` if space ran out, or else `Unreachable`."""
     try:
         yield

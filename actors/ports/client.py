@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
 from raylite.policies.placement.draining import NodeIdentifiers
@@ -60,13 +60,13 @@ class SystemStartOptions:
 
     Attributes:
         simulated_region_names: The regions to simulate on an embedded node.
-        always_simulate_regions: Whether to simulate those regions on any other node too.
+        simulate_regions_on_any_node: Whether to simulate those regions on any other node too.
         region_coordinates: The coordinates of the regions.
         config_overrides: The settings that the caller has set.
     """
 
     simulated_region_names: Sequence[str]
-    always_simulate_regions: bool
+    simulate_regions_on_any_node: bool
     region_coordinates: Regions
     simulate_wan_latency: bool
     cold_storage_location: str
@@ -91,14 +91,14 @@ class RayBackend(ClusterBackend, Protocol):
     def connect(self, address: str | None, path: Path, cold: str = "") -> None:
         """Connect this process to Ray, and start an embedded node if there is no cluster. See `raylite.init`."""
 
-    def running_settings(self) -> Settings | None:
+    def settings_of_running_system(self) -> Settings | None:
         """Return the settings of the system that runs in the connected cluster, or None. Blocks."""
 
     def start_system(self, path: Path, options: SystemStartOptions) -> Settings:
         """Start a system. If several processes of one Ray cluster try, the first starts it and the others join it."""
 
     @property
-    def has_embedded_node(self) -> bool:
+    def owns_local_ray_node(self) -> bool:
         """Whether `connect` started a Ray node, which must be stopped before this process exits."""
 
     def previous_cluster_address(self) -> str:
@@ -107,7 +107,7 @@ class RayBackend(ClusterBackend, Protocol):
     def keep_ray_connected_on_close(self) -> None:
         """Make `close` leave Ray connected, because the program has replaced the connection with its own."""
 
-    async def send_as_ray_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
+    async def send_as_ray_call(self, actor: str, payload: WireMessage, seconds: float) -> WireMessage | None:
         """Send a request to a dedicated actor as a Ray call, instead of over a stream connection.
 
         Raises:
@@ -154,11 +154,11 @@ class QueryOutcome(Protocol):
 class InProcessReadCounter(Protocol):
     """Counts a client's in-process reads of one replica."""
 
-    def take_counts(self) -> InProcessReadCounts:
+    def take_unreported_read_counts(self) -> InProcessReadCounts:
         """Return the counts of in-process reads since the previous call."""
 
 
-class ReplicaReader(Protocol):
+class ReplicaFileReader(Protocol):
     """Reads the database file of a replica on this node, in the client's process. Any thread may use it."""
 
     @property
@@ -166,7 +166,7 @@ class ReplicaReader(Protocol):
         """Whether the file is open, and its replica was running a moment ago."""
 
     @property
-    def read_statistics(self) -> InProcessReadCounter:
+    def unreported_read_counter(self) -> InProcessReadCounter:
         """The counter of the in-process reads that have not been reported to the replica yet."""
 
     def read(self, query: Query, seen: Bookmark | None, /) -> tuple[QueryOutcome, Bookmark] | None:

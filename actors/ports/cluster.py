@@ -10,7 +10,7 @@ import msgspec
 
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
+from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.policies.quorum import Members
 from raylite.policies.system import FollowerLocation, Node, PrimaryConfig
 
@@ -35,12 +35,12 @@ class DiskScanResult(msgspec.Struct, frozen=True):
     """The result of scanning the nodes' disks for the journals that followers have stored there.
 
     Attributes:
-        follower_sites: The current or last location of each follower.
+        follower_locations: The current or last location of each follower.
         problems: The disks that could not be used, with the reasons.
         unresponsive_nodes: The ids of the nodes that did not respond in time.
     """
 
-    follower_sites: tuple[FollowerLocation, ...]
+    follower_locations: tuple[FollowerLocation, ...]
     problems: tuple[str, ...] = ()
     unresponsive_nodes: tuple[str, ...] = ()
 
@@ -113,7 +113,7 @@ class Cluster(Protocol):
         sites: Sequence[FollowerLocation],
         *,
         spare: bool,
-        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+        scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
         """Scan the nodes' disks for follower journals, and start the followers that are new or have moved.
 
@@ -127,7 +127,7 @@ class Cluster(Protocol):
     async def draining_nodes(self) -> Mapping[str, bool]:
         """Return the ids of the draining nodes, each with whether Ray itself drains it. Some may be dead."""
 
-    async def request_drain(self, node: str, is_requested: bool) -> None:
+    async def set_node_drain_requested(self, node: str, is_requested: bool) -> None:
         """Record or withdraw a request to drain a node. The record outlives the registry and the node."""
 
     async def gateway_names(self) -> Sequence[str]:
@@ -150,7 +150,7 @@ class ActorEnvironment(Protocol):
     def node_address(self) -> str:
         """Return the address at which other nodes reach this node."""
 
-    async def ensure_spare_worker_process(self, marker: Path, /) -> None:
+    async def ensure_idle_ray_worker(self, marker: Path, /) -> None:
         """Keep an idle Ray worker process ready on this node, so that the next actor starts quickly.
 
         The node's actors coordinate this through the file `marker`.
@@ -159,7 +159,7 @@ class ActorEnvironment(Protocol):
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Set the value of a gauge metric. Every call for one metric must use the same tag names."""
 
-    def start_log_file(self, folder: Path, actor: str) -> None:
+    def start_logging_to_file(self, folder: Path, actor: str) -> None:
         """Write the actor's log to a file in `folder`, if the actor has a process of its own."""
 
     def request_exit(self) -> None:

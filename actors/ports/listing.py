@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raylite.actors.ports.actors import RegistryMethods
-from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
+from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.system import REGISTRY_ACTOR_NAME
@@ -15,7 +15,7 @@ DATABASES_PER_LISTING_PAGE: Final = 500
 
 
 async def list_databases(
-    call: ActorCall,
+    call: ActorMethodCaller,
     pattern: str = "",
     *,
     awake: bool = False,
@@ -26,7 +26,7 @@ async def list_databases(
 
 
 async def fetch_database_page(
-    call: ActorCall,
+    call: ActorMethodCaller,
     pattern: str = "",
     *,
     after: str = "",

@@ -1,4 +1,4 @@
-"""Finds and calls the actors of a system by name. Each kind of cluster supplies its own `ActorCall`."""
+"""Finds and calls the actors of a system by name. Each kind of cluster supplies its own `ActorMethodCaller`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from raylite.actors.ports.actors import (
     RoutingMethods,
 )
 from raylite.actors.ports.rpc import (
-    ActorCall,
-    describe_actor,
+    ActorMethodCaller,
+    actor_display_name,
     is_actor_not_running_error,
     make_actor_proxy,
     route_calls_through_host,
@@ -47,9 +47,9 @@ class PeerActorClient:
     """
 
     def __init__(
-        self, call_process: ActorCall, is_lookup_slow: Callable[[str], bool] = lambda _: False
+        self, call_process: ActorMethodCaller, is_lookup_slow: Callable[[str], bool] = lambda _: False
     ) -> None:
-        self.call_actor_process, self._is_direct_actor_lookup_slow = call_process, is_lookup_slow
+        self.call_top_level_actor, self._should_ask_routing_actor = call_process, is_lookup_slow
         self._host_by_actor: SqlCache[str] = SqlCache(_MAX_CACHED_ACTOR_LOCATIONS)
         self._actors_to_look_up: dict[str, None] = {}
         self._lookup_batch_task: asyncio.Task[None] | None = None
@@ -70,7 +70,7 @@ class PeerActorClient:
         """
         cached = self.host_of(actor)
         try:
-            return await route_calls_through_host(self.call_actor_process, cached)(
+            return await route_calls_through_host(self.call_top_level_actor, cached)(
                 actor, method, *arguments, seconds=seconds
             )
         except Unreachable as error:
@@ -82,14 +82,14 @@ class PeerActorClient:
                 raise error from None
             if host == cached:
                 raise
-        self.remember_host(actor, host)
-        return await route_calls_through_host(self.call_actor_process, host)(
+        self.cache_host_of_actor(actor, host)
+        return await route_calls_through_host(self.call_top_level_actor, host)(
             actor, method, *arguments, seconds=seconds
         )
 
     # The hosts of guests
 
-    def remember_host(self, actor: str, host: str) -> None:
+    def cache_host_of_actor(self, actor: str, host: str) -> None:
         """Cache which host actor runs a primary or replica. Use "" for one that has its own process."""
         self._host_by_actor.put(actor, host)
 
@@ -109,11 +109,11 @@ class PeerActorClient:
         if refresh or actor not in self._host_by_actor:
             self._actors_to_look_up[actor] = None
             if self._lookup_batch_task is None:
-                self._lookup_batch_task = asyncio.create_task(self._look_up_pending_hosts())
+                self._lookup_batch_task = asyncio.create_task(self._run_host_lookup_batch())
             await asyncio.shield(self._lookup_batch_task)
         return self.host_of(actor) or actor
 
-    async def _look_up_pending_hosts(self) -> None:
+    async def _run_host_lookup_batch(self) -> None:
         async with self._lookup_lock:
             await asyncio.sleep(self._last_host_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
             actors, self._actors_to_look_up, self._lookup_batch_task = (
@@ -126,7 +126,7 @@ class PeerActorClient:
                     actors
                 )
                 for actor, host in zip(actors, hosts, strict=True):
-                    self.remember_host(actor, host)
+                    self.cache_host_of_actor(actor, host)
             self._last_host_lookup_at = boottime()
 
     # Endpoints
@@ -137,18 +137,18 @@ class PeerActorClient:
         A call that is sent before Ray has noticed the death of an actor's process fails only a second or two later,
         when the next process may be listening already. This method therefore sends further calls meanwhile.
         """
-        return await first_successful_lookup(partial(self._look_up_endpoint, actor), actor)
+        return await run_hedged_actor_lookup(partial(self._look_up_endpoint, actor), actor)
 
     async def _look_up_endpoint(self, actor: str) -> Endpoint:
-        if self._is_direct_actor_lookup_slow(
+        if self._should_ask_routing_actor(
             actor
         ):  # the routing actor has called every primary, replica and host
             return await make_actor_proxy(
                 RoutingMethods, self.call, ROUTING_ACTOR_NAME, limits.CONNECT_TIMEOUT_SECONDS
             ).endpoint_of(actor)
-        return await self.request_endpoint(actor)
+        return await self.ask_actor_for_endpoint(actor)
 
-    async def request_endpoint(self, actor: str) -> Endpoint:
+    async def ask_actor_for_endpoint(self, actor: str) -> Endpoint:
         """Ask an actor once for its network endpoint. Raises `Unreachable` if it does not respond."""
         return await make_actor_proxy(
             CommonActorMethods, self.call, actor, limits.CONNECT_TIMEOUT_SECONDS
@@ -190,7 +190,7 @@ class PeerActorClient:
             await self.call(REGISTRY_ACTOR_NAME, "report_unresponsive_replica", replica)
 
 
-async def first_successful_lookup(
+async def run_hedged_actor_lookup(
     attempt: Callable[[], Coroutine[object, object, ResultT]], actor: str
 ) -> ResultT:
     """Start an actor lookup every `ACTOR_LOOKUP_RETRY_SECONDS`, and return the first successful result.
@@ -210,7 +210,7 @@ async def first_successful_lookup(
                     return (succeeded or list(done))[0].result()
     except TimeoutError as error:
         reason = f"the actor did not report its network address within {limits.CONNECT_TIMEOUT_SECONDS:g} s"
-        raise Unreachable(describe_actor(actor), reason) from error
+        raise Unreachable(actor_display_name(actor), reason) from error
     finally:
         for one in running:
             one.cancel()

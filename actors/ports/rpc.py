@@ -14,11 +14,11 @@ from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 ActorT = TypeVar("ActorT")
 
-NOT_RUNNING_REASON: Final = "the actor is not running"
+ACTOR_NOT_RUNNING_REASON: Final = "the actor is not running"
 """The reason in the `Unreachable` error for a call to an actor that does not exist. Such a call was never sent."""
 
 
-class ActorCall(Protocol):
+class ActorMethodCaller(Protocol):
     """Calls a method of a named actor. Raises the method's `Error`, or `Unreachable`.
 
     The method may have run when the call raises `Unreachable`.
@@ -32,7 +32,7 @@ class ActorCall(Protocol):
 
 def make_actor_proxy(
     kind: Callable[..., ActorT],
-    call: ActorCall,
+    call: ActorMethodCaller,
     actor: str,
     seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
 ) -> ActorT:
@@ -44,15 +44,15 @@ def make_actor_proxy(
 
 
 class _ActorProxy:
-    def __init__(self, call: ActorCall, actor: str, seconds: float) -> None:
+    def __init__(self, call: ActorMethodCaller, actor: str, seconds: float) -> None:
         self._call_actor_method, self._actor_name, self._timeout_seconds = call, actor, seconds
 
     def __getattr__(self, method: str) -> Callable[..., Awaitable[Any]]:
         return partial(self._call_actor_method, self._actor_name, method, seconds=self._timeout_seconds)
 
 
-def route_calls_through_host(call: ActorCall, host: str) -> ActorCall:
-    """Return an `ActorCall` that reaches a primary or replica through the host actor named `host`.
+def route_calls_through_host(call: ActorMethodCaller, host: str) -> ActorMethodCaller:
+    """Return an `ActorMethodCaller` that reaches a primary or replica through the host actor named `host`.
 
     If `host` is "", return `call` unchanged.
     """
@@ -67,7 +67,7 @@ def route_calls_through_host(call: ActorCall, host: str) -> ActorCall:
                 raise
             raise Unreachable(actor, error.reason) from error
         if isinstance(result, GuestMissing):
-            raise Unreachable(actor, NOT_RUNNING_REASON)
+            raise Unreachable(actor, ACTOR_NOT_RUNNING_REASON)
         return result
 
     return call_guest if host else call
@@ -75,7 +75,7 @@ def route_calls_through_host(call: ActorCall, host: str) -> ActorCall:
 
 def is_actor_not_running_error(error: Unreachable) -> bool:
     """Return whether a call failed because no actor has the name."""
-    return error.reason == NOT_RUNNING_REASON
+    return error.reason == ACTOR_NOT_RUNNING_REASON
 
 
 @contextlib.contextmanager
@@ -89,6 +89,6 @@ def outcome_unknown_if_unreachable(name: str) -> Generator[None]:
         ) from error
 
 
-def describe_actor(actor: str) -> str:
+def actor_display_name(actor: str) -> str:
     """Return how an error message names an actor. Names such as `primary:shop` are unchanged."""
     return {REGISTRY_ACTOR_NAME: "the registry", ROUTING_ACTOR_NAME: "the routing actor"}.get(actor, actor)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import ArchiveWorker, RevocableArchiveAccess, describe_error_for_status
+from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess, describe_error_for_status
 from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.names import SnapshotName, is_manifest
 from raylite.actors.cold.restore import restore
@@ -28,7 +28,7 @@ from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull
 
-_LAST_RETENTION_TIME_FILE: Final = "swept"
+_RETENTION_PASS_TIME_FILE_NAME: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""
 _MISSED_RETENTION_PASSES_UNTIL_OVERDUE: Final = 24
 """The number of missed retention passes after which a starting primary runs a pass without the usual delay.
@@ -50,22 +50,24 @@ class ArchiveMaintenance:
         self, access: RevocableArchiveAccess, uploader: Uploader, directory: Path, retention_seconds: float
     ) -> None:
         self.problem = ""
-        self._archive_access, self._uploader, self._directory = access, uploader, directory
+        self._archive_access, self._uploader, self._primary_directory = access, uploader, directory
         self._retention_seconds = retention_seconds
-        self._archive_worker = ArchiveWorker(access, pools.create_maintenance_executor())
+        self._archive_worker = ArchiveJobRunner(access, pools.create_maintenance_executor())
         self._schedule_changed_event = asyncio.Event()
         self._next_retention_pass_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
             0.5 + 0.5 * machine.current_machine.random()
         )
         self._next_inspection_at, self._last_inspection_at = math.inf, -math.inf
-        self._last_retention_pass_at = _read_retention_time(directory / _LAST_RETENTION_TIME_FILE)
-        self._is_retention_time_saved = True
+        self._last_retention_pass_at = _read_last_retention_pass_time(
+            directory / _RETENTION_PASS_TIME_FILE_NAME
+        )
+        self._is_retention_pass_time_saved = True
         self._corrupt_object_names: tuple[str, ...] = ()
-        self._missing_history_problem = ""
+        self._archive_gap_message = ""
         self._snapshot_error: Error | None = None
         self._retry_snapshot_at = 0.0
-        self._verified_snapshot: SnapshotName | None = None
-        self._schedule_overdue_retention()
+        self._last_verified_snapshot_name: SnapshotName | None = None
+        self._expedite_overdue_retention_pass()
 
     def on_archive_inspected(self, held: ArchiveState | None) -> None:
         """Schedule the next snapshot check and retention pass, after the uploader has inspected the archive.
@@ -87,8 +89,8 @@ class ArchiveMaintenance:
             self._last_retention_pass_at = (
                 wall_seconds() if first_us is None else min(wall_seconds(), first_us / 1e6)
             )
-            self._is_retention_time_saved = False
-            self._schedule_overdue_retention()
+            self._is_retention_pass_time_saved = False
+            self._expedite_overdue_retention_pass()
             self._schedule_changed_event.set()
 
     def on_segment_added(self) -> None:
@@ -101,13 +103,16 @@ class ArchiveMaintenance:
 
     async def run(self, on_retention: Callable[[], None]) -> None:
         """Run archive checks, snapshots and retention passes as they become due, until cancelled."""
-        backoff, failures = Backoff(limits.COLD_RETRY_SECONDS, limits.COLD_LONGEST_RETRY_SECONDS), 0
+        backoff, failures = (
+            Backoff(limits.COLD_STORAGE_FIRST_RETRY_SECONDS, limits.COLD_STORAGE_MAX_RETRY_SECONDS),
+            0,
+        )
         while True:
             await self._wait_until_work_is_due()
             self._next_inspection_at, self._last_inspection_at = math.inf, boottime()
-            runs_retention, lost_before, self._missing_history_problem = (
+            runs_retention, lost_before, self._archive_gap_message = (
                 boottime() >= self._next_retention_pass_at,
-                self._missing_history_problem,
+                self._archive_gap_message,
                 "",
             )
             try:
@@ -124,19 +129,19 @@ class ArchiveMaintenance:
                     0.9 + 0.2 * machine.current_machine.random()
                 )
                 on_retention()
-            if self._missing_history_problem or not is_own:
+            if self._archive_gap_message or not is_own:
                 self.on_segment_added()
             if (
-                self._missing_history_problem and self._missing_history_problem == lost_before
+                self._archive_gap_message and self._archive_gap_message == lost_before
             ):  # at first the uploader may be about to repair it
-                self._uploader.missing_log_entries_event.set()
+                self._uploader.source_log_gap_event.set()
 
     def _schedule_inspection(self, at: float) -> None:
         if at < self._next_inspection_at:
             self._next_inspection_at = at
             self._schedule_changed_event.set()
 
-    def _schedule_overdue_retention(self) -> None:
+    def _expedite_overdue_retention_pass(self) -> None:
         period = _MISSED_RETENTION_PASSES_UNTIL_OVERDUE * limits.COLD_RETENTION_CHECK_SECONDS
         overdue = (
             -1.0
@@ -151,11 +156,11 @@ class ArchiveMaintenance:
     async def _wait_until_work_is_due(self) -> None:
         while True:
             self._schedule_changed_event.clear()
-            if not self._is_retention_time_saved:
-                self._is_retention_time_saved = True
+            if not self._is_retention_pass_time_saved:
+                self._is_retention_pass_time_saved = True
                 await threads.run_in_thread(
-                    _write_retention_time,
-                    self._directory / _LAST_RETENTION_TIME_FILE,
+                    _write_last_retention_pass_time,
+                    self._primary_directory / _RETENTION_PASS_TIME_FILE_NAME,
                     self._last_retention_pass_at,
                 )
             seconds = min(self._next_inspection_at, self._next_retention_pass_at) - boottime()
@@ -174,17 +179,23 @@ class ArchiveMaintenance:
             marker_age_seconds=0.0
         )  # never delete from another system's store
         held = await self._archive_worker.run_in_thread(archive.inspect)
-        if not await self._uploader.may_change_archive(held):
+        if not await self._uploader.archive_matches_own_log(held):
             self.problem = ""  # the uploader reports it
             return False
         problem = await self._archive_worker.run_in_thread(partial(self._snapshot_if_due, archive, held))
         if runs_retention:
-            retention = RetentionPass(archive, wall_seconds, self._retention_seconds, self._verified_snapshot)
+            retention = RetentionPass(
+                archive, wall_seconds, self._retention_seconds, self._last_verified_snapshot_name
+            )
             report = await self._archive_worker.run_in_thread(retention.delete_expired_history)
-            self._last_retention_pass_at, self._is_retention_time_saved, self._verified_snapshot = (
+            (
+                self._last_retention_pass_at,
+                self._is_retention_pass_time_saved,
+                self._last_verified_snapshot_name,
+            ) = (
                 wall_seconds(),
                 False,
-                retention.verified_snapshot_name,
+                retention.last_verified_snapshot_name,
             )
             # A manifest cannot be written again.
             self._corrupt_object_names = tuple(
@@ -201,15 +212,15 @@ class ArchiveMaintenance:
         """
         if held is None:
             had = self._uploader.schedule.archived_position is not None
-            self._missing_history_problem = (
+            self._archive_gap_message = (
                 "the database's snapshots are missing from cold storage" if had else ""
             )
-            return self._missing_history_problem
+            return self._archive_gap_message
         if held.first_segment_after_gap:
-            self._missing_history_problem = held.first_segment_after_gap
+            self._archive_gap_message = held.first_segment_after_gap
         elif self._corrupt_object_names or held.needs_snapshot():
             if self._snapshot_error is not None and boottime() < self._retry_snapshot_at:
-                self._missing_history_problem = (
+                self._archive_gap_message = (
                     self._snapshot_error.summary if isinstance(self._snapshot_error, Corrupt) else ""
                 )
                 return describe_error_for_status(self._snapshot_error)
@@ -217,7 +228,7 @@ class ArchiveMaintenance:
         return "; ".join(held.problems)
 
     def _write_snapshot(self, archive: Archive, held: ArchiveState) -> None:
-        folder = new_scratch_folder_path(self._directory)
+        folder = new_scratch_folder_path(self._primary_directory)
         try:
             with translate_disk_full(folder):
                 folder.mkdir()
@@ -241,7 +252,7 @@ class ArchiveMaintenance:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _read_retention_time(path: Path) -> float | None:
+def _read_last_retention_pass_time(path: Path) -> float | None:
     try:
         seconds = float(path.read_bytes())
     except (OSError, ValueError):
@@ -249,6 +260,6 @@ def _read_retention_time(path: Path) -> float | None:
     return seconds if math.isfinite(seconds) else None
 
 
-def _write_retention_time(path: Path, seconds: float | None) -> None:
+def _write_last_retention_pass_time(path: Path, seconds: float | None) -> None:
     with contextlib.suppress(OSError):  # without the file, the archive's age decides
         path.write_text(repr(seconds))

@@ -17,21 +17,21 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cold import pools, timeline
-from raylite.actors.cold.access import ArchiveWorker, RevocableArchiveAccess
+from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
-from raylite.actors.cold.past import TimeTravelFileCache, copy_live_database, verify
+from raylite.actors.cold.past import TimeTravelFileCache, compare_restore_with_live_file, copy_live_database
 from raylite.actors.cold.snapshot import FilePageSource, SnapshotUpload, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
-from raylite.actors.features.extensions import READER_EXTENSIONS
+from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.transfers import BookmarkedSnapshot
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_seconds, wall_us
 from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.scheduler.cursors import Cursor
-from raylite.actors.scheduler.past_read import read_past_state
+from raylite.actors.scheduler.past_read import run_time_travel_query
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.directory import new_scratch_folder_path
@@ -76,22 +76,24 @@ class ArchiveManager:
         *,
         defer: bool = False,
     ) -> None:
-        self._committed_log, self._directory, self._get_time_us = source, directory, clock_us
+        self._committed_log, self._primary_directory, self._get_time_us = source, directory, clock_us
         self._archive_access = access = RevocableArchiveAccess(settings, database_id)
         self._past_state_cache_directory, self._config = past, settings.config
-        self._archive_repair_worker = ArchiveWorker(access, pools.create_archive_read_executor())
+        self._archive_repair_worker = ArchiveJobRunner(access, pools.create_archive_read_executor())
         self._archive_read_worker, self._past_state_query_worker = (
-            ArchiveWorker(access, pools.create_archive_read_executor()),
-            ArchiveWorker(access, pools.create_historical_query_executor()),
+            ArchiveJobRunner(access, pools.create_archive_read_executor()),
+            ArchiveJobRunner(access, pools.create_historical_query_executor()),
         )
         self._uploader = Uploader(
             access.open_archive(),
             source,
-            ArchiveWorker(access, pools.create_upload_executor()),
+            ArchiveJobRunner(access, pools.create_upload_executor()),
             self._on_uploaded,
         )
-        self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings.retention_seconds)
-        self._uploader.archive_watcher = self._maintenance
+        self._archive_maintenance = ArchiveMaintenance(
+            access, self._uploader, directory, settings.retention_seconds
+        )
+        self._uploader.archive_watcher = self._archive_maintenance
         self._log_bytes_reported_to_uploader = 0
         self._upload_backlog_update_timer: asyncio.TimerHandle | None = None
         self._compaction_timer: asyncio.TimerHandle | None = None
@@ -123,7 +125,7 @@ class ArchiveManager:
         return (
             state
             if state.failure_reason
-            else msgspec.structs.replace(state, failure_reason=self._maintenance.problem)
+            else msgspec.structs.replace(state, failure_reason=self._archive_maintenance.problem)
         )
 
     async def flush(self, position: Bookmark) -> None:
@@ -138,9 +140,9 @@ class ArchiveManager:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._uploader.run())
                 group.create_task(
-                    self._maintenance.run(on_retention=self._schedule_compaction_to_archived_entry)
+                    self._archive_maintenance.run(on_retention=self._schedule_compaction_to_archived_entry)
                 )
-                await self._repair_log_gaps(take_snapshot)
+                await self._run_archive_gap_repair_loop(take_snapshot)
         finally:
             self.fence()
 
@@ -156,7 +158,7 @@ class ArchiveManager:
         if self._upload_backlog_update_timer is not None:
             self._upload_backlog_update_timer.cancel()
             self._upload_backlog_update_timer = None
-        committed = self._committed_log.committed_bytes()
+        committed = self._committed_log.bytes_committed_in_epoch()
         if committed > self._log_bytes_reported_to_uploader:
             self._uploader.on_bytes_committed(committed - self._log_bytes_reported_to_uploader)
             self._log_bytes_reported_to_uploader = committed
@@ -174,7 +176,7 @@ class ArchiveManager:
         held = self._uploader.schedule.archived_position
         if held is not None and not self._is_compaction_scheduled:
             self._is_compaction_scheduled = True
-            self._set_compaction_timer(held, limits.COMPACTION_DELAY_SECONDS)
+            self._set_compaction_timer(held, limits.LOG_COMPACTION_DELAY_SECONDS)
 
     def _set_compaction_timer(self, held: Bookmark, seconds: float) -> None:
         if self._compaction_timer is not None:
@@ -196,17 +198,17 @@ class ArchiveManager:
 
     # Repairs
 
-    async def find_conflicting_entry(self) -> Bookmark | None:
+    async def find_diverged_archive_position(self) -> Bookmark | None:
         """Return the archive's newest entry if it is not in this primary's log, or else None.
 
         The archive can hold such a conflicting entry after a disk was cloned.
         """
-        await self._uploader.may_change_archive(
+        await self._uploader.archive_matches_own_log(
             await self._archive_repair_worker.run_in_thread(self._archive_access.open_archive().inspect)
         )
         return self._uploader.conflicting_archived_position
 
-    async def restart_archive_from_snapshot(
+    async def resume_archive_from_live_snapshot(
         self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
     ) -> None:
         """Continue the archive from a snapshot of the live database. Nothing is deleted.
@@ -214,34 +216,38 @@ class ArchiveManager:
         Readers follow the history that reaches the highest epoch, so this primary's epoch must be above that of any
         conflicting entry in the archive.
         """
-        async with _temporary_folder(self._directory) as folder:
+        async with _temporary_folder(self._primary_directory) as folder:
             taken = await take_snapshot()
-            await threads.run_in_thread(_clone_snapshot, taken.snapshot, folder / "live")
+            await threads.run_in_thread(_copy_snapshot_to_file_and_close, taken.snapshot, folder / "live")
             write = partial(
-                self._write_snapshot, folder / "live", taken.bookmark, self._committed_log.epoch_table()
+                self._upload_snapshot_file, folder / "live", taken.bookmark, self._committed_log.epoch_table()
             )
             await self._archive_repair_worker.run_in_thread(write)
         self._uploader.resume()
 
-    async def _repair_log_gaps(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
+    async def _run_archive_gap_repair_loop(
+        self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
+    ) -> None:
         """Upload a live snapshot whenever the archive lacks entries that the followers have already compacted."""
         backoff, failures = (
             Backoff(limits.COLD_SNAPSHOT_CHECK_SECONDS, limits.COLD_RETENTION_CHECK_SECONDS),
             0,
         )
         while True:
-            await self._uploader.missing_log_entries_event.wait()
+            await self._uploader.source_log_gap_event.wait()
             try:
-                if await self.find_conflicting_entry() is None:
-                    await self.restart_archive_from_snapshot(take_snapshot)
+                if await self.find_diverged_archive_position() is None:
+                    await self.resume_archive_from_live_snapshot(take_snapshot)
                 failures = 0
-                self._maintenance.on_archive_repaired()
+                self._archive_maintenance.on_archive_repaired()
             except Error:  # the next upload fails too, and reports the reason
                 await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
                 failures += 1
-            self._uploader.missing_log_entries_event.clear()
+            self._uploader.source_log_gap_event.clear()
 
-    def _write_snapshot(self, path: Path, position: Bookmark, epochs: tuple[tuple[int, int], ...]) -> None:
+    def _upload_snapshot_file(
+        self, path: Path, position: Bookmark, epochs: tuple[tuple[int, int], ...]
+    ) -> None:
         pages = path.stat().st_size // PAGE_SIZE
         state = SnapshotState(
             self._archive_access.database_id, position, self._get_time_us(), pages, epoch_starts=epochs
@@ -264,7 +270,12 @@ class ArchiveManager:
         """
         await self.flush(self._committed_log.newest_position())
         found = await self._archive_read_worker.run_in_thread(
-            partial(timeline.entry_at_time, self._archive_access.open_archive(), time_us, self._get_time_us())
+            partial(
+                timeline.restore_point_at_time,
+                self._archive_access.open_archive(),
+                time_us,
+                self._get_time_us(),
+            )
         )
         return str(found.bookmark)
 
@@ -285,10 +296,10 @@ class ArchiveManager:
         Raises `BookmarkError` if that state is no longer kept, and `NotAllowed` if the query would write.
         """
         deadline = boottime() + query.seconds
-        path = await self.get_past_state_file(goal)
+        path = await self.get_time_travel_database_file(goal)
         execution = await self._past_state_query_worker.run_in_thread(
-            lambda: read_past_state(
-                path, query, deadline - boottime(), self._config, READER_EXTENSIONS, cursor
+            lambda: run_time_travel_query(
+                path, query, deadline - boottime(), self._config, READ_CONNECTION_EXTENSIONS, cursor
             )
         )
         if execution.needs_writer:
@@ -299,7 +310,7 @@ class ArchiveManager:
             )
         return execution
 
-    async def get_past_state_file(self, goal: Bookmark) -> Path:
+    async def get_time_travel_database_file(self, goal: Bookmark) -> Path:
         """Return a cached file with the database as it was at the log position `goal`. Later calls may evict the file.
 
         Raises `BookmarkError` if that state is no longer kept, `StorageFull`, and what the store raises.
@@ -326,12 +337,18 @@ class ArchiveManager:
         The snapshot is copied and closed first, because cold storage can be slow.
         """
         self._archive_access.check_not_fenced()
-        async with _temporary_folder(self._directory) as folder:
+        async with _temporary_folder(self._primary_directory) as folder:
             live = await threads.run_in_thread(copy_live_database, snapshot, folder)
             await self.flush(goal)
             try:
                 return await self._past_state_query_worker.run_in_thread(
-                    partial(verify, self._archive_access.open_archive(), goal, live, READER_EXTENSIONS)
+                    partial(
+                        compare_restore_with_live_file,
+                        self._archive_access.open_archive(),
+                        goal,
+                        live,
+                        READ_CONNECTION_EXTENSIONS,
+                    )
                 )
             except OSError:
                 self._archive_access.check_not_fenced()  # the next primary has removed the folder
@@ -348,8 +365,8 @@ async def _temporary_folder(directory: Path) -> AsyncGenerator[Path]:
         await threads.run_in_thread(partial(shutil.rmtree, folder, ignore_errors=True))
 
 
-def _clone_snapshot(snapshot: Snapshot, path: Path) -> None:
+def _copy_snapshot_to_file_and_close(snapshot: Snapshot, path: Path) -> None:
     with contextlib.closing(snapshot):
         with translate_disk_full(path.parent):
             path.parent.mkdir()
-        snapshot.clone(path)
+        snapshot.copy_byte_for_byte(path)

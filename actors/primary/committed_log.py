@@ -45,7 +45,7 @@ class CommittedLog:
         assert committed is not None, "the takeover is complete"
         return committed
 
-    def committed_bytes(self) -> int:
+    def bytes_committed_in_epoch(self) -> int:
         """Return the size of the chunks that were committed in this epoch."""
         leader = self._replicator.core.leader
         assert leader is not None, "the takeover is complete"

@@ -20,24 +20,24 @@ class CompactionRequester:
     """
 
     def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
-        self._primary_core, self._get_follower_link = core, link
-        self._target_position: Bookmark | None = None
+        self._primary_state_machine, self._get_follower_link = core, link
+        self._compact_up_to_position: Bookmark | None = None
         self._followers_that_acknowledged: set[str] = set()
         self._followers_to_retry: set[str] = set()
 
     def request_compaction(self, uploaded: Bookmark) -> None:
         """Ask all followers to compact their logs up to this committed entry."""
-        self._target_position, self._followers_that_acknowledged, self._followers_to_retry = (
+        self._compact_up_to_position, self._followers_that_acknowledged, self._followers_to_retry = (
             uploaded,
             set(),
             set(),
         )
-        for peer in self._followers_to_ask():
+        for peer in self._non_conflicting_followers():
             self._send_request(peer, uploaded)
 
     def is_awaiting_ack_from(self, peer_id: str) -> bool:
         """Return whether this follower has not acknowledged the latest compaction request."""
-        return self._target_position is not None and peer_id not in self._followers_that_acknowledged
+        return self._compact_up_to_position is not None and peer_id not in self._followers_that_acknowledged
 
     def schedule_retry(self, peer_id: str) -> None:
         """Send an unacknowledged compaction request again once this follower has caught up."""
@@ -46,15 +46,15 @@ class CompactionRequester:
 
     def send_due_retries(self) -> None:
         """Resend the compaction request to each follower that awaits a retry and has now caught up."""
-        if self._followers_to_retry and self._target_position is not None:
-            for peer in self._followers_to_ask():
-                if peer.id in self._followers_to_retry and _was_sent_commit_index(
-                    peer, self._target_position
+        if self._followers_to_retry and self._compact_up_to_position is not None:
+            for peer in self._non_conflicting_followers():
+                if peer.id in self._followers_to_retry and _was_follower_sent_commit(
+                    peer, self._compact_up_to_position
                 ):
-                    self._send_request(peer, self._target_position)
+                    self._send_request(peer, self._compact_up_to_position)
 
-    def _followers_to_ask(self) -> list[PeerProgress]:
-        leader = self._primary_core.leader
+    def _non_conflicting_followers(self) -> list[PeerProgress]:
+        leader = self._primary_state_machine.leader
         return (
             [
                 one
@@ -67,25 +67,25 @@ class CompactionRequester:
 
     def _send_request(self, peer: PeerProgress, uploaded: Bookmark) -> None:
         assert peer.follower_member is not None, "only followers compact"
-        assert self._primary_core.log_history is not None, "a leader has a history"
-        is_complete = _was_sent_commit_index(peer, uploaded)
+        assert self._primary_state_machine.log_history is not None, "a leader has a history"
+        is_complete = _was_follower_sent_commit(peer, uploaded)
         (self._followers_to_retry.discard if is_complete else self._followers_to_retry.add)(peer.id)
         request = m.Compact(
-            self._primary_core.database_id,
+            self._primary_state_machine.database_id,
             peer.follower_member.incarnation,
             uploaded,
-            self._primary_core.log_history.epoch_table,
+            self._primary_state_machine.log_history.epoch_table,
         )
-        self._get_follower_link(peer.follower_member).post_request(
+        self._get_follower_link(peer.follower_member).send_request_if_connected(
             request, partial(self._on_response, peer.id, uploaded if is_complete else None)
         )
 
     def _on_response(self, peer_id: str, uploaded: Bookmark | None, reply: object) -> None:
-        if isinstance(reply, m.Compacted) and uploaded == self._target_position:
+        if isinstance(reply, m.Compacted) and uploaded == self._compact_up_to_position:
             self._followers_that_acknowledged.add(peer_id)
 
 
-def _was_sent_commit_index(peer: PeerProgress, uploaded: Bookmark) -> bool:
+def _was_follower_sent_commit(peer: PeerProgress, uploaded: Bookmark) -> bool:
     """Return whether the follower was sent the log entry at `uploaded`, and was told that this entry is committed."""
     if peer.state is not PeerState.STREAMING or peer.sent_commit_position is None:
         return False

@@ -24,8 +24,8 @@ from raylite.actors.sqlite.engine import ExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.checkpointer import Checkpointer
-from raylite.actors.writer.file import JobResult, PrimaryFile
-from raylite.actors.writer.handoff import ChunkHandoff
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
+from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.jobs import InternalWriteJob, JobFactory, WriteJob
 from raylite.actors.writer.transactions import TransactionManager
 from raylite.actors.writer.writer import Writer
@@ -41,13 +41,13 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query
+from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Mode, Query
 
 
 class QueryDispatcher:
     """Admits an open primary's queries, runs them on the read pool or the writer, and sends the responses.
 
-    All methods must be called on the event loop, except `wait_for_position_seen_by_reads` and
+    All methods must be called on the event loop, except `wait_for_max_visible_position` and
     `writer_change_counters`.
 
     Args:
@@ -64,9 +64,9 @@ class QueryDispatcher:
         self,
         service: ActorService,
         replicator: Replicator,
-        file: PrimaryFile,
+        file: PrimaryDatabaseFile,
         workers: DatabaseWorkers,
-        handoff: ChunkHandoff,
+        handoff: LogChunkHandoffQueue,
         idleness: IdleTimer,
         archiving: ArchiveManager | None,
         cursors: CursorManager,
@@ -93,10 +93,12 @@ class QueryDispatcher:
         self._report_corruption, self._max_query_seconds = report_corruption, config.max_query_seconds
         self._loop, self._cursor_manager = asyncio.get_running_loop(), cursors
         self._pending_responses: dict[ScheduledRequest, DeferredReply[Answer | Failure]] = {}
-        self._internal_job_futures: dict[ScheduledRequest, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
+        self._internal_write_job_futures: dict[
+            ScheduledRequest, asyncio.Future[tuple[JobResult, Bookmark]]
+        ] = {}
         self._has_stuck_statement = False
         self._admission_control = workers.resources.admission_control
-        self._admitted_query_count = self._running_drain_count = 0
+        self._admitted_query_count = self._active_drain_call_count = 0
         self.rejects_queries_until = 0.0
         self._write_job_factories, self._on_write_job_ended = job_factories, after_write
         self.writer = Writer(core.name, file, workers, handoff, self, config.transaction_seconds)
@@ -164,7 +166,7 @@ class QueryDispatcher:
         """Run an internal write job. Return its result and bookmark, once every log entry that it saw is committed."""
         self._admit_query(job.query.bookmark)
         future: asyncio.Future[tuple[JobResult, Bookmark]] = self._loop.create_future()
-        self._internal_job_futures[job] = future
+        self._internal_write_job_futures[job] = future
         self.writer.submit(job)
         try:
             return await future
@@ -182,7 +184,7 @@ class QueryDispatcher:
         try:
             yield
         finally:
-            self._end_query()
+            self._release_query_admission()
 
     @property
     def queries_in_flight(self) -> list[tuple[Query, float]]:
@@ -207,21 +209,21 @@ class QueryDispatcher:
             rejected for another `RESTART_AFTER_QUIESCE_SECONDS`, in which the primary should be stopped.
             After False, queries are admitted again at once.
         """
-        self._running_drain_count += 1
+        self._active_drain_call_count += 1
         try:
             async with asyncio.timeout(seconds):
-                await wait_until(partial(self._advance_drain, force))
+                await wait_until(partial(self._reject_jobs_and_check_drained, force))
         except TimeoutError:
             return False
         finally:
-            self._running_drain_count -= 1
+            self._active_drain_call_count -= 1
         # A cursor can stay open for hours, so clients must not wait for it.
         if self._cursor_manager.has_open_cursors() and not force:
             return False
         self.rejects_queries_until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS
         return True
 
-    def _advance_drain(self, force: bool) -> bool:
+    def _reject_jobs_and_check_drained(self, force: bool) -> bool:
         """Reject queued SQL scripts and internal write jobs, and return whether the primary has finished draining.
 
         Each script or job commits alone, so a backlog could outlast the drain. The next primary runs them instead.
@@ -231,7 +233,7 @@ class QueryDispatcher:
             for one in self._pending_responses
             if one.query.mode is Mode.SCRIPT and not one.query.transaction
         ]
-        writes = [one for one in (*scripts, *self._internal_job_futures) if isinstance(one, WriteJob)]
+        writes = [one for one in (*scripts, *self._internal_write_job_futures) if isinstance(one, WriteJob)]
         for request in writes:
             self.writer.reject_if_queued(
                 request, NotPrimary(self._database_name, self._replicator.core.epoch)
@@ -248,7 +250,7 @@ class QueryDispatcher:
         self.read_pool.stop()
         self.transactions.stop()
         reason = "the database's primary stopped before it responded"
-        for request in (*self._pending_responses, *self._internal_job_futures):
+        for request in (*self._pending_responses, *self._internal_write_job_futures):
             if isinstance(request, WriteJob):
                 self.fail_request(request, NoReply(self._database_name, reason))
             else:
@@ -265,12 +267,14 @@ class QueryDispatcher:
         self._idle_timer.adjust_operations_in_progress(1)
         now = boottime()
         try:
-            if (self._running_drain_count or now < self.rejects_queries_until) and not (
+            if (self._active_drain_call_count or now < self.rejects_queries_until) and not (
                 in_transaction or checks_key
             ):
                 raise NotPrimary(self._database_name, self._replicator.core.epoch)
             if not in_transaction:
-                self._admission_control.check_capacity(self._database_name, self._admitted_query_count)
+                self._admission_control.raise_if_too_many_queries(
+                    self._database_name, self._admitted_query_count
+                )
             self._commit_wait_gate.admit(
                 Bookmark.parse(bookmark) if bookmark else None, now, in_transaction=in_transaction
             )
@@ -281,7 +285,7 @@ class QueryDispatcher:
         self._admitted_query_count += 1
         self._admission_control.queries_in_flight += 1
 
-    def _end_query(self) -> None:
+    def _release_query_admission(self) -> None:
         self._admitted_query_count -= 1
         self._admission_control.queries_in_flight -= 1
         self._idle_timer.adjust_operations_in_progress(-1)
@@ -314,10 +318,10 @@ class QueryDispatcher:
         request.apply_event(RequestEvent.FAIL)
         if isinstance(request, WriteJob) and request.transaction is not None and not has_run:
             self.transactions.on_transaction_query_ended(request.transaction, error)
-        self._end_query()
+        self._release_query_admission()
         if request in self._pending_responses:
             self._pending_responses.pop(request).resolve(self._response_builder.build_failure_response(error))
-        elif not (future := self._internal_job_futures.pop(request)).done():
+        elif not (future := self._internal_write_job_futures.pop(request)).done():
             future.set_exception(error)
 
     def _hold_response_until_committed(self, request: ScheduledRequest, result: JobResult) -> None:
@@ -346,12 +350,12 @@ class QueryDispatcher:
         if request.is_finished:
             return
         request.apply_event(RequestEvent.RESPOND)
-        self._end_query()
-        if request in self._internal_job_futures:
-            if not (future := self._internal_job_futures.pop(request)).done():
+        self._release_query_admission()
+        if request in self._internal_write_job_futures:
+            if not (future := self._internal_write_job_futures.pop(request)).done():
                 future.set_result((result, bookmark))
         elif result.execution_result.needs_writer:
-            self._pending_responses.pop(request).resolve(NEEDS_WRITER)
+            self._pending_responses.pop(request).resolve(RESEND_AS_WRITE_RESPONSE)
         else:
             answer = self._response_builder.build_response(
                 request.query, result.execution_result, bookmark, request.arrived_at, ran_at
@@ -376,9 +380,9 @@ class QueryDispatcher:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
         return self.checkpointer.wal_limit_error()
 
-    def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
+    def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
         """Return a log position that covers every commit that a read has seen. Waits for a commit in progress."""
-        return self._primary_file.wait_for_position_seen_by_reads(deadline)
+        return self._primary_file.wait_for_max_visible_position(deadline)
 
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return the write connection's `last_insert_rowid()`, `changes()` and `total_changes()`, for reads."""

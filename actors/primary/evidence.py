@@ -20,15 +20,15 @@ from raylite.policies.errors import Corrupt, Error
 from raylite.policies.system import Settings, primary_or_replica_directory
 
 
-async def supply_commit_evidence(takeover: Takeover, service: ActorService, name: str) -> None:
+async def supply_known_commit_to_takeover(takeover: Takeover, service: ActorService, name: str) -> None:
     """Find the newest log entry that is provably committed, and pass it to a starting primary's takeover.
 
     The proof comes from local database files or cold storage. They are read only if the takeover cannot
     trust its quorum of followers.
     """
-    takeover.awaits_min_adoptable_position = True
+    takeover.is_min_log_position_pending = True
     while takeover.adopted_log is None:
-        if takeover.awaited_members and takeover.awaits_min_adoptable_position:
+        if takeover.awaited_members and takeover.is_min_log_position_pending:
             takeover.set_min_adoptable_position(await find_newest_committed_entry(service, takeover.database))
         await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
     if takeover.awaited_members:
@@ -45,13 +45,13 @@ async def find_newest_committed_entry(service: ActorService, database_id: str) -
     directory = service.data_subdirectory(primary_or_replica_directory(database_id, "primary")).parent
     entries: list[Bookmark] = []
     with suppress(Error, TimeoutError):
-        async with asyncio.timeout(limits.COMMITTED_ENTRY_SEARCH_SECONDS):
-            entries += await asyncio.to_thread(_entries_in_local_files, directory)
-            entries += await asyncio.to_thread(_entries_in_cold_storage, service.settings, database_id)
+        async with asyncio.timeout(limits.TAKEOVER_LOG_SEARCH_TIMEOUT_SECONDS):
+            entries += await asyncio.to_thread(_commit_positions_in_local_files, directory)
+            entries += await asyncio.to_thread(_commit_positions_in_archive, service.settings, database_id)
     return max(entries, default=None)
 
 
-def _entries_in_local_files(directory: Path) -> list[Bookmark]:
+def _commit_positions_in_local_files(directory: Path) -> list[Bookmark]:
     """Return the log position that each database file under `directory` has recorded.
 
     A reboot invalidates a file, but its record still proves that the entry was committed.
@@ -65,6 +65,6 @@ def _entries_in_local_files(directory: Path) -> list[Bookmark]:
     return entries
 
 
-def _entries_in_cold_storage(settings: Settings, database_id: str) -> list[Bookmark]:
+def _commit_positions_in_archive(settings: Settings, database_id: str) -> list[Bookmark]:
     held = open_archive(settings.cold, settings.system_id, database_id).inspect() if settings.cold else None
     return [held.newest_restore_point.bookmark] if held else []

@@ -11,21 +11,21 @@ from raylite.actors.ports.actors import InternalRegistryMethods
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Unreachable
 
 
-async def request_hibernation(
+async def request_hibernation_when_idle(
     idleness: IdleTimer, registrar: InternalRegistryMethods, database_id: str, seconds: float
 ) -> None:
     """Ask the registry to hibernate the database each time it has been idle for `seconds`. Never returns.
 
     The first check is delayed, so that the client that woke the database has time to connect.
     """
-    await asyncio.sleep(limits.MIN_AWAKE_SECONDS)
+    await asyncio.sleep(limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS)
     while True:
         await asyncio.sleep(
             max(seconds - idleness.idle_seconds, min(seconds, limits.RESTART_AFTER_QUIESCE_SECONDS) / 4)
@@ -35,10 +35,10 @@ async def request_hibernation(
                 await registrar.hibernate_if_idle(database_id)
 
 
-async def upload_and_check_idle(leader: Leader, archiving: ArchiveManager | None) -> bool:
+async def upload_log_and_check_quiescent(leader: Leader, archiving: ArchiveManager | None) -> bool:
     """Upload the committed log. Return True if no uncommitted entry, follower repair or log conflict remains."""
     if (
-        leader.is_repairing_follower
+        leader.is_rejoining_or_replacing_follower
         or leader.conflicting_follower_commits
         or leader.commit_index.uncommitted_chunk_count
     ):
@@ -46,18 +46,20 @@ async def upload_and_check_idle(leader: Leader, archiving: ArchiveManager | None
     position = leader.commit_position
     if archiving is not None:
         try:
-            async with asyncio.timeout(limits.QUIESCE_TIMEOUT_SECONDS):
+            async with asyncio.timeout(limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS):
                 await archiving.flush(position)
         except (TimeoutError, Unreachable):
             return False
     return not leader.commit_index.uncommitted_chunk_count and leader.commit_position == position
 
 
-async def checkpoint_before_hibernation(writer: Writer, file: PrimaryFile, committed: Bookmark) -> None:
+async def checkpoint_before_hibernation(
+    writer: Writer, file: PrimaryDatabaseFile, committed: Bookmark
+) -> None:
     """Checkpoint the WAL, so that the next primary on this node can open the file without reading cold storage."""
     if file.wal_bytes:
         with contextlib.suppress(Error, TimeoutError):  # the next primary then replays the entries
-            async with asyncio.timeout(limits.QUIESCE_TIMEOUT_SECONDS):
+            async with asyncio.timeout(limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS):
                 await writer.run_maintenance(partial(file.checkpoint, committed))
 
 

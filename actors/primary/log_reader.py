@@ -12,7 +12,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.service.links import ReconnectingActorLink
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import NoReply, Unreachable
@@ -26,7 +26,7 @@ class LogReader:
     """
 
     def __init__(self, core: PrimaryStateMachine, link: Callable[[Member], ReconnectingActorLink]) -> None:
-        self._primary_core, self._get_follower_link = core, link
+        self._primary_state_machine, self._get_follower_link = core, link
         self._unresponsive_followers: set[Member] = set()
 
     async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.PositionNotFound:
@@ -56,7 +56,7 @@ class LogReader:
     ) -> m.Chunks | m.PositionNotFound:
         while True:
             best_reply: m.Chunks | m.PositionNotFound | None = None
-            leader = self._primary_core.leader
+            leader = self._primary_state_machine.leader
             agreeing, agreed = (
                 (leader.followers_with_matching_log, leader.chunk_window.start_position)
                 if leader
@@ -68,7 +68,7 @@ class LogReader:
                 reply = await self._read_from_follower(member, after)
                 if isinstance(reply, m.Chunks):
                     if committed and reply.chunks:
-                        reply = await self._keep_committed_chunks(after, reply, agreed)
+                        reply = await self._filter_out_uncommitted_chunks(after, reply, agreed)
                         if (
                             not reply.chunks
                             and leader is not None
@@ -85,26 +85,31 @@ class LogReader:
                 return best_reply
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
-    async def _keep_committed_chunks(self, after: Bookmark, reply: m.Chunks, agreed: Bookmark) -> m.Chunks:
+    async def _filter_out_uncommitted_chunks(
+        self, after: Bookmark, reply: m.Chunks, agreed: Bookmark
+    ) -> m.Chunks:
         """Return a follower's reply without the log chunks that are not committed.
 
         `agreed` is where the leader's in-memory log started when the follower's log was found to match the leader's.
         """
         chunks = await asyncio.to_thread(parse_chunks_metadata, after, reply.chunks)
-        leader = self._primary_core.leader
+        leader = self._primary_state_machine.leader
         assert leader is not None, "only a leader reads the log"
         count = sum(
             1 for _ in takewhile(lambda chunk: leader.is_position_committed(chunk.position, agreed), chunks)
         )
         return msgspec.structs.replace(reply, chunks=reply.chunks[:count])
 
-    async def _read_from_follower(self, member: Member, after: Bookmark) -> Payload | None:
+    async def _read_from_follower(self, member: Member, after: Bookmark) -> WireMessage | None:
         connection = self._get_follower_link(member).connection
         if connection is None:
             self._get_follower_link(member).request_connection()
             return None
         request = m.ReadChunks(
-            self._primary_core.database_id, member.incarnation, after, limits.FOLLOWER_LOG_READ_BYTES
+            self._primary_state_machine.database_id,
+            member.incarnation,
+            after,
+            limits.FOLLOWER_LOG_BYTES_PER_READ,
         )
         try:
             reply = await connection.call(request, limits.LOG_READ_TIMEOUT_SECONDS)

@@ -20,7 +20,7 @@ from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import InternalRegistryMethods
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, NotPrimary, Unreachable
 from raylite.policies.quorum import Member, Members
@@ -40,14 +40,14 @@ class _MembershipReviewTimer:
     """
 
     def __init__(self, replicator: Replicator) -> None:
-        self._waits_for_review_request, self.review_requested_event = (
-            replicator.core.has_on_demand_heartbeats,
+        self._reviews_only_on_request, self.review_requested_event = (
+            replicator.core.omits_periodic_heartbeats,
             asyncio.Event(),
         )
-        replicator.membership_review_events.append(self.review_requested_event)
+        replicator.membership_review_wakeups.append(self.review_requested_event)
 
     async def wait_for_next_review(self) -> None:
-        if self._waits_for_review_request:
+        if self._reviews_only_on_request:
             await self.review_requested_event.wait()
         await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 4)
         self.review_requested_event.clear()
@@ -72,19 +72,22 @@ class FollowerReplacer:
         self._replicator, self._registry_client, self._send_request = replicator, registrar, send_request
         self._requested_replacements: dict[str, str] = {}
         self._failed_replacement_candidates: set[str] = set()
-        self._members_in_registry = registered
+        self._membership_known_to_registry = registered
         self._membership_review_timer = _MembershipReviewTimer(replicator)
         self.problem = ""
 
     async def run(self) -> None:
         """Periodically replace followers that are dead or that an operator has named, until cancelled."""
         while True:
-            if self._requested_replacements or self._members_in_registry != self._replicator.core.members:
+            if (
+                self._requested_replacements
+                or self._membership_known_to_registry != self._replicator.core.members
+            ):
                 self._membership_review_timer.review_requested_event.set()
             await self._membership_review_timer.wait_for_next_review()
             leader = self._replicator.core.leader
             if leader is not None and not leader.members.incoming:
-                await self._review_membership(leader)
+                await self._replace_follower_if_needed(leader)
 
     async def replace(self, follower: str, other: str) -> str:
         """Replace `follower` with `other`, or with the registry's choice if `other` is "".
@@ -112,7 +115,7 @@ class FollowerReplacer:
             async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS):
                 while follower in self._follower_names():
                     if self.problem:
-                        raise self._replacement_error(follower)
+                        raise self._build_replacement_error(follower)
                     await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 20)
         except TimeoutError:
             raise Unreachable(
@@ -124,7 +127,7 @@ class FollowerReplacer:
             self._requested_replacements.pop(follower, None)
         return next(iter(self._follower_names() - before), "")
 
-    def _replacement_error(self, follower: str) -> Unreachable:
+    def _build_replacement_error(self, follower: str) -> Unreachable:
         """Return the `Unreachable` error that says why this follower cannot be replaced."""
         what = f"cannot replace {follower}"
         if self.problem == _describe_no_spare_follower(follower):
@@ -137,12 +140,12 @@ class FollowerReplacer:
             raise NotPrimary(self._replicator.core.name, self._replicator.core.epoch)
         return {one.follower for one in leader.members.all_members}
 
-    async def _review_membership(self, leader: Leader) -> None:
+    async def _replace_follower_if_needed(self, leader: Leader) -> None:
         try:
-            if self._members_in_registry != leader.members:
+            if self._membership_known_to_registry != leader.members:
                 members = leader.members
                 await self._registry_client.record_members(leader.database, members)
-                self._members_in_registry = members
+                self._membership_known_to_registry = members
             outgoing, now = self._member_to_replace(leader), boottime()
             if outgoing is None and leader.pending_member_replacement is not None:
                 former, newcomer = leader.pending_member_replacement
@@ -203,7 +206,7 @@ class FollowerReplacer:
         return response
 
 
-RequestSender = Callable[[str, Payload], Awaitable[Payload | None]]
+RequestSender = Callable[[str, WireMessage], Awaitable[WireMessage | None]]
 """Sends one request to the named actor and returns its response. Raises an `Error`."""
 
 

@@ -55,7 +55,7 @@ class StartupGate:
         self._dispatcher = None
         self._startup_ended_event.set()
 
-    async def wait_until_open(self, seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS) -> None:
+    async def wait_until_primary_is_open(self, seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS) -> None:
         """Wait for up to `seconds` while the primary is opening, which saves the client a retry."""
         if self._startup_ended_event.is_set():
             return
@@ -97,9 +97,9 @@ class StartupGate:
         return self._require_dispatcher(database).track_as_query_in_flight(bookmark)
 
     @contextlib.asynccontextmanager
-    async def wait_until_open_and_track_query(self, database_id: str) -> AsyncGenerator[None]:
+    async def track_query_once_primary_is_open(self, database_id: str) -> AsyncGenerator[None]:
         """Wait while the primary is opening, then count the block as a query in flight."""
-        await self.wait_until_open(limits.PRIMARY_OPEN_WAIT_SECONDS)
+        await self.wait_until_primary_is_open(limits.PRIMARY_OPEN_WAIT_SECONDS)
         with self.track_as_query_in_flight(database_id, ""):
             yield
 

@@ -15,13 +15,13 @@ from raylite.actors.platform.executor import DaemonExecutor
 from raylite.actors.service.service import SpawnTask
 from raylite.policies.errors import Corrupt
 
-_chunk_read_executor = DaemonExecutor(2, "chunks")
+_wal_chunk_read_executor = DaemonExecutor(2, "chunks")
 """The threads that read chunks from the WAL for replication.
 
 Heartbeats queue behind these reads, so no file copy or export may use the threads.
 """
 SendAppendCallback = Callable[[SendAppend, list[bytes]], None]
-ChunksMissingCallback = Callable[[str, int], None]
+LogChunksUnavailableCallback = Callable[[str, int], None]
 
 
 class PeerOutbox:
@@ -32,9 +32,13 @@ class PeerOutbox:
     """
 
     def __init__(
-        self, window: ChunkWindow, send: SendAppendCallback, missing: ChunksMissingCallback, spawn: SpawnTask
+        self,
+        window: ChunkWindow,
+        send: SendAppendCallback,
+        missing: LogChunksUnavailableCallback,
+        spawn: SpawnTask,
     ) -> None:
-        self._recent_log_chunks, self._send_append, self._on_chunks_missing, self._spawn_task = (
+        self._recent_log_chunks, self._send_append, self._on_log_chunks_unavailable, self._spawn_task = (
             window,
             send,
             missing,
@@ -51,9 +55,9 @@ class PeerOutbox:
         ):
             made = self._recent_log_chunks.chunks_in_range(ship.first_chunk_ordinal, ship.end_chunk_ordinal)
             chunks = [
-                one.data_source
+                one.encoded_bytes_or_wal_chunk
                 for one in made
-                if isinstance(one, NewlyWrittenChunk) and isinstance(one.data_source, bytes)
+                if isinstance(one, NewlyWrittenChunk) and isinstance(one.encoded_bytes_or_wal_chunk, bytes)
             ]
             if len(chunks) == len(made):
                 self._send_append(ship, chunks)
@@ -70,18 +74,18 @@ class PeerOutbox:
     async def _send_queued_appends(self) -> None:
         while self._queued_appends:
             ship = self._queued_appends[0]
-            chunks = await self._load_chunks(ship)
+            chunks = await self._load_log_chunks_for_append(ship)
             if not self._queued_appends or self._queued_appends[0] is not ship:
                 continue
             if chunks is None:
                 self.clear()
-                self._on_chunks_missing(ship.peer_id, ship.first_chunk_ordinal)
+                self._on_log_chunks_unavailable(ship.peer_id, ship.first_chunk_ordinal)
             else:
                 self._queued_appends.popleft()
                 self._send_append(ship, chunks)
         self._is_sending_queued_appends = False
 
-    async def _load_chunks(self, ship: SendAppend) -> list[bytes] | None:
+    async def _load_log_chunks_for_append(self, ship: SendAppend) -> list[bytes] | None:
         """Load the message's chunks. Return None if a chunk has left the replication window or its WAL restarted."""
         chunks: list[bytes] = []
         for ordinal in range(ship.first_chunk_ordinal, ship.end_chunk_ordinal):
@@ -89,14 +93,14 @@ class PeerOutbox:
                 return None
             made, before = (
                 self._recent_log_chunks.chunk_at(ordinal),
-                self._recent_log_chunks.position_before(ordinal),
+                self._recent_log_chunks.position_before_chunk(ordinal),
             )
             assert isinstance(made, NewlyWrittenChunk), "the window holds only this primary's chunks"
-            source = made.data_source
+            source = made.encoded_bytes_or_wal_chunk
             if isinstance(source, WalChunk):
                 try:
                     loading = asyncio.get_running_loop().run_in_executor(
-                        _chunk_read_executor, source.read_and_encode
+                        _wal_chunk_read_executor, source.read_and_encode
                     )
                     source = await threads.await_thread_result(loading)  # it borrows the WAL's descriptor
                     if parse_chunk_metadata(before, source).position != made.position:

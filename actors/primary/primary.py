@@ -17,10 +17,10 @@ from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import AdoptedLog
-from raylite.actors.features.calls.jobs import CallJobFactory
-from raylite.actors.features.calls.run import CallContext
-from raylite.actors.features.extensions import READER_EXTENSIONS, WRITER_EXTENSIONS
-from raylite.actors.features.files.imports import PrimaryTransferHandler
+from raylite.actors.features.calls.jobs import FunctionCallJobFactory
+from raylite.actors.features.calls.run import FunctionCallContext
+from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS, WRITE_CONNECTION_EXTENSIONS
+from raylite.actors.features.files.imports import PrimaryImportExportHandler
 from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.vectors.indexing import VectorIndexScheduler
 from raylite.actors.hosting import ProcessContext
@@ -34,16 +34,16 @@ from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.hibernation import (
     QuiescedPrimaryRestartTimer,
     checkpoint_before_hibernation,
-    request_hibernation,
-    upload_and_check_idle,
+    request_hibernation_when_idle,
+    upload_log_and_check_quiescent,
 )
 from raylite.actors.primary.members import FollowerRejoiner, FollowerReplacer, MemberDiscovery
 from raylite.actors.primary.opening import StartupGate
 from raylite.actors.primary.replay import ArchiveReplay, recover_database_file
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.primary.resolution import ConflictResolver
-from raylite.actors.primary.restore_check import RestoreCheck
-from raylite.actors.primary.startup import create_primary_core, recover_and_open_file
+from raylite.actors.primary.resolution import LogConflictResolver
+from raylite.actors.primary.restore_check import PeriodicRestoreCheck
+from raylite.actors.primary.startup import create_primary_state_machine, recover_and_open_database_file
 from raylite.actors.primary.status import primary_status
 from raylite.actors.primary.time_travel import TimeTravel
 from raylite.actors.scheduler.cursors import CursorManager
@@ -52,11 +52,11 @@ from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.actors.storage.spool import Spool
-from raylite.actors.stream.codec import Payload
+from raylite.actors.storage.spool import ImportExportTempFolder
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection, DeferredReply
-from raylite.actors.writer.file import PrimaryFile
-from raylite.actors.writer.handoff import ChunkHandoff
+from raylite.actors.writer.file import PrimaryDatabaseFile
+from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.queries import QueryJob
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
@@ -99,31 +99,31 @@ class Primary(ActorService):
             primary=True,
             host=self.process_context.host,
         )
-        self._chunk_handoff = ChunkHandoff(self._replicate_chunks)
-        self._workers = DatabaseWorkers(
+        self._chunk_handoff = LogChunkHandoffQueue(self._replicate_log_chunks)
+        self._database_worker_threads = DatabaseWorkers(
             config.database, environment.crash, self.process_context.sql_resources
         )
-        self._directory: DatabaseDirectory | None = None
+        self._database_directory: DatabaseDirectory | None = None
         self.replicator: Replicator | None = None
         self._log_entry_writer: LogEntryWriter | None = None
-        self._primary_file: PrimaryFile | None = None
+        self._primary_file: PrimaryDatabaseFile | None = None
         self.archive_manager: ArchiveManager | None = None
         self._dispatcher: QueryDispatcher | None = None
         self._accepts_queries = False
-        self._import_export_handler: PrimaryTransferHandler | None = None
-        self._function_call_handler: CallJobFactory | None = None
+        self._import_export_handler: PrimaryImportExportHandler | None = None
+        self._function_call_job_factory: FunctionCallJobFactory | None = None
         self._cursors: CursorManager | None = None
         self._follower_replacer: FollowerReplacer | None = None
-        self._restore_check: RestoreCheck | None = None
+        self._periodic_restore_check: PeriodicRestoreCheck | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
-        self._opened_at, self._corruption_problem = 0.0, ""
+        self._opened_at, self._persistent_corruption_message = 0.0, ""
         self._was_file_rebuilt_after_corruption = False
         self._restart_after_quiesce_timer, self._run_once_shutdown = (
             QuiescedPrimaryRestartTimer(self),
             RunOnceShutdown(),
         )
-        self._file_generation: DatabaseFileGeneration | None = None
+        self._database_file_generation: DatabaseFileGeneration | None = None
         self._startup_gate = StartupGate(config.database, config.database_id, self._current_epoch)
         self.time_travel = TimeTravel(
             config.database,
@@ -144,8 +144,8 @@ class Primary(ActorService):
     # Requests
 
     def handle_request(
-        self, connection: Connection | None, payload: Payload
-    ) -> Payload | Awaitable[Payload | None] | None:
+        self, connection: Connection | None, payload: WireMessage
+    ) -> WireMessage | Awaitable[WireMessage | None] | None:
         """Handle a request from a client or replica. Raises `NotPrimary` if the request has another database id."""
         match payload:
             case Query():
@@ -153,19 +153,19 @@ class Primary(ActorService):
                     return self._submit_live_query(payload, payload.watch)
                 is_usual = payload.database == self.config.database_id and not payload.at
                 if self._dispatcher and self._accepts_queries and is_usual:
-                    if not self.is_guest:
+                    if not self.runs_in_host_actor:
                         response = self._dispatcher.submit(payload, caller=connection)
                     else:
                         response = self._submit_query_on_hosted_primary(self._dispatcher, payload, connection)
                     return response.result() if response.done() else response
-                return self._submit_when_open(payload, connection)
+                return self._run_query_when_database_open(payload, connection)
             case m.Follow(database=self.config.database_id) if (
                 connection is not None and self.replicator is not None
             ):
                 self.replicator.start_replica_stream(connection, payload)
                 return None
             case m.ReadChunks(database=self.config.database_id):
-                return self._check_replica_position(payload.after)
+                return self._check_replica_position_in_log(payload.after)
             case _ if isinstance(payload, CursorRequest):
                 if self._cursors is None:
                     raise NotPrimary(self.config.database, self._current_epoch())
@@ -219,7 +219,7 @@ class Primary(ActorService):
 
         Return after `ACTOR_START_TIMEOUT_SECONDS` at the latest.
         """
-        await self._startup_gate.wait_until_open()
+        await self._startup_gate.wait_until_primary_is_open()
 
     async def check(self) -> DatabaseFileCheck:
         """Check the database file's integrity on the writer's thread. Raises `NotPrimary` until the file is open."""
@@ -257,25 +257,29 @@ class Primary(ActorService):
             self.replicator.core if self.replicator else None,
             self._primary_file.wal_bytes if self._primary_file else 0,
             self.archive_manager.upload_state() if self.archive_manager else None,
-            self._restore_check.seconds_since_last_check if self._restore_check else None,
+            self._periodic_restore_check.seconds_since_last_check if self._periodic_restore_check else None,
             [
                 *self.listen_port_errors(),
                 describe_error_for_status(full) if full else "",
-                self._corruption_problem,
+                self._persistent_corruption_message,
                 self._follower_replacer.problem if self._follower_replacer else "",
-                self._restore_check.problem if self._restore_check else "",
+                self._periodic_restore_check.problem if self._periodic_restore_check else "",
             ],
             self.idle_timer.idle_seconds,
-            self.query_responder.query_totals,
+            self.query_responder.overall_query_statistics,
         )
-        size = self._primary_file.engine.cached_size_bytes if self._primary_file else 0
+        size = self._primary_file.engine.last_known_database_bytes if self._primary_file else 0
         return msgspec.structs.replace(found, database_bytes=size, under_way=len(self.queries_in_progress()))
 
-    async def _submit_when_open(self, query: Query, caller: Connection | None = None) -> Answer | Failure:
+    async def _run_query_when_database_open(
+        self, query: Query, caller: Connection | None = None
+    ) -> Answer | Failure:
         """Respond to a time-travel query, or to a query that arrived before the primary was open."""
         began = boottime()
         with self.idle_timer.track_query(query):
-            await self._startup_gate.wait_until_open(min(query.seconds, limits.PRIMARY_OPEN_WAIT_SECONDS))
+            await self._startup_gate.wait_until_primary_is_open(
+                min(query.seconds, limits.PRIMARY_OPEN_WAIT_SECONDS)
+            )
             if query.at:
                 if self.replicator is not None:
                     self.replicator.renew_lease()
@@ -287,7 +291,9 @@ class Primary(ActorService):
             return self.query_responder.build_failure_response(self._startup_gate.open_error)
         return await self._startup_gate.submit(query, boottime() - began, caller)
 
-    async def _check_replica_position(self, position: Bookmark) -> m.Chunks | m.PositionNotFound | None:
+    async def _check_replica_position_in_log(
+        self, position: Bookmark
+    ) -> m.Chunks | m.PositionNotFound | None:
         """Check a starting replica's position. Return None if the log contains it.
 
         Otherwise return the followers' response to a read from that position.
@@ -311,7 +317,7 @@ class Primary(ActorService):
 
     async def replace_follower(self, follower: str, other: str = "") -> str:
         """Replace a follower, and return the name of the new one. See `FollowerReplacer.replace`."""
-        await self._startup_gate.wait_until_open()
+        await self._startup_gate.wait_until_primary_is_open()
         if self._follower_replacer is None:
             raise NotPrimary(self.config.database, 0)
         return await self._follower_replacer.replace(follower, other)
@@ -338,7 +344,7 @@ class Primary(ActorService):
         """
         if not self.settings.cold:
             return
-        await self._startup_gate.wait_until_open()
+        await self._startup_gate.wait_until_primary_is_open()
         leader = self._leader_state()
         if leader is None or self.archive_manager is None:
             raise self._startup_gate.open_error or NotPrimary(self.config.database, self._current_epoch())
@@ -347,26 +353,26 @@ class Primary(ActorService):
     async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
         """Accept the loss of committed entries that this primary's log lacks, and reset conflicting followers.
 
-        Return messages that say what was done. See `ConflictResolver`.
+        Return messages that say what was done. See `LogConflictResolver`.
         """
         if self.replicator is None:
             raise NotPrimary(self.config.database, 0)
-        resolution = ConflictResolver(self, self.replicator)
-        done = resolution.unblock_takeover()
+        resolution = LogConflictResolver(self, self.replicator)
+        done = resolution.allow_takeover_with_data_loss()
         if done:
-            await self._startup_gate.wait_until_open()
+            await self._startup_gate.wait_until_primary_is_open()
         return [*done, *await resolution.reset_conflicting_followers(others)]
 
     async def resolve_cold_storage_conflict(self, take: bool) -> list[str]:
         """Report a conflicting history in cold storage or, with `take`, supersede it with this primary's history.
 
-        Return messages for the operator. See `ConflictResolver`.
+        Return messages for the operator. See `LogConflictResolver`.
         """
         if not self.settings.cold:
             return []
         if self.replicator is None or self.archive_manager is None:
             raise NotPrimary(self.config.database, self._current_epoch())
-        resolution = ConflictResolver(self, self.replicator)
+        resolution = LogConflictResolver(self, self.replicator)
         if not take:
             return await resolution.report_cold_storage_conflict(self.archive_manager)
         return await resolution.supersede_cold_storage_history(
@@ -377,19 +383,19 @@ class Primary(ActorService):
 
     async def bookmark_at_time(self, database_id: str, time_us: int) -> str:
         """Return the bookmark of the database's state at a Unix time in microseconds."""
-        return await self.time_travel.require_database_id(database_id).bookmark_at_time(time_us)
+        return await self.time_travel.require_matching_database_id(database_id).bookmark_at_time(time_us)
 
     async def time_travel_span(self, database_id: str) -> TimeSpan:
         """Return the oldest and the newest state that time travel can read."""
-        return await self.time_travel.require_database_id(database_id).restorable_range()
+        return await self.time_travel.require_matching_database_id(database_id).restorable_range()
 
     async def prepare(self, database_id: str, bookmark: str) -> None:
         """Load the database's past state at a bookmark into this node's cache, for a time-travel read or restore."""
-        await self.time_travel.require_database_id(database_id).prepare(bookmark)
+        await self.time_travel.require_matching_database_id(database_id).cache_past_state_file(bookmark)
 
     async def restore(self, database_id: str, bookmark: str) -> Restored:
         """Restore the database to its state at a bookmark, as one new log entry."""
-        return await self.time_travel.require_database_id(database_id).restore(bookmark)
+        return await self.time_travel.require_matching_database_id(database_id).restore(bookmark)
 
     async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
         """Create a fork in cold storage, and return its id and its origin. See `TimeTravel.fork`.
@@ -397,29 +403,31 @@ class Primary(ActorService):
         Each call chooses a new id, because a repeated fork of the current state may start at another entry.
         """
         fork_id = token_hex(16)
-        return fork_id, await self.time_travel.require_database_id(database_id).fork(fork_id, bookmark)
+        return fork_id, await self.time_travel.require_matching_database_id(database_id).fork(
+            fork_id, bookmark
+        )
 
     async def verify(self, database_id: str) -> Verified:
         """Compare the database with a restore from cold storage. This counts as the periodic restore check."""
-        found = await self.time_travel.require_database_id(database_id).verify_restore()
-        if self._restore_check is not None:
+        found = await self.time_travel.require_matching_database_id(database_id).verify_restore()
+        if self._periodic_restore_check is not None:
             with contextlib.suppress(Error):  # if the result cannot be stored, the check is repeated soon
-                await self._restore_check.record_result(found)
+                await self._periodic_restore_check.record_result(found)
         return found
 
     # Lifecycle
 
     async def _start(self) -> None:
         config = self.config
-        self._directory = await DatabaseDirectory.lock_or_create_substitute_async(
+        self._database_directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
             self.data_subdirectory(config.directory),
             max(config.directory_lock_wait_seconds, self.settings.config.lease_seconds),
         )
         if self.is_fenced:  # a takeover would fence the rightful primary
             return
-        self._was_file_rebuilt_after_corruption = self._directory.is_database_file_invalidated()
-        spool = Spool(self._directory.spool_folder, clear=False)
-        self._import_export_handler = PrimaryTransferHandler(
+        self._was_file_rebuilt_after_corruption = self._database_directory.is_database_file_invalidated()
+        spool = ImportExportTempFolder(self._database_directory.temp_file_folder, clear=False)
+        self._import_export_handler = PrimaryImportExportHandler(
             self.name, self.region, spool, self._startup_gate
         )
         self._cursors = CursorManager(
@@ -433,8 +441,11 @@ class Primary(ActorService):
             self._import_export_handler.has_open_transfers,
             self._cursors.has_open_cursors,
         )
-        core = create_primary_core(
-            config, self._directory, self.settings.config.lease_seconds, hosted=self.is_guest
+        core = create_primary_state_machine(
+            config,
+            self._database_directory,
+            self.settings.config.lease_seconds,
+            hosted=self.runs_in_host_actor,
         )
         self.replicator = Replicator(self, self, core)
         self.spawn(
@@ -447,11 +458,11 @@ class Primary(ActorService):
         The entry continues the log that was chosen in the takeover.
         """
         self._log_entry_writer = LogEntryWriter(
-            adopted.epoch, adopted.tail, adopted.tail_time_us, self._time_us
+            adopted.epoch, adopted.tail, adopted.tail_time_us, self._log_timestamp_us
         )
-        self._replicate_chunks([self._log_entry_writer.create_empty_entry()])
+        self._replicate_log_chunks([self._log_entry_writer.create_empty_entry()])
 
-    def _time_us(self) -> int:
+    def _log_timestamp_us(self) -> int:
         """Return the timestamp for new log entries, from the clock on which most followers agree."""
         leader = self.replicator.core.leader if self.replicator else None
         clock_us = leader.monotonic_to_unix_offset_us if leader else None
@@ -465,37 +476,39 @@ class Primary(ActorService):
         self.spawn(self._open_database(position))
 
     async def _open_database(self, position: Bookmark) -> None:
-        assert self._directory is not None, "the directory is claimed first"
+        assert self._database_directory is not None, "the directory is claimed first"
         assert self._cursors is not None, "the cursors are created with the directory"
         assert self.replicator is not None, "the replicator asks for the replay"
         assert self._log_entry_writer is not None, "the first entry is made first"
         database_id, read = self.config.database_id, partial(self.replicator.read_log, committed=True)
         advance = ArchiveReplay(self.settings, database_id, position)
-        replay = partial(recover_database_file, read, advance, self._directory, database_id, position)
-        generation, self._primary_file = await recover_and_open_file(
+        replay = partial(
+            recover_database_file, read, advance, self._database_directory, database_id, position
+        )
+        generation, self._primary_file = await recover_and_open_database_file(
             self.name,
             replay,
             partial(self._open_primary_file, self._log_entry_writer),
-            self._workers,
+            self._database_worker_threads,
             self._startup_gate.on_open_failed,
         )
         if self.is_fenced:
             return
-        self._file_generation = generation
+        self._database_file_generation = generation
         if self.settings.cold:
             self.archive_manager = ArchiveManager(
                 self.settings,
                 self.config.database_id,
                 CommittedLog(self.replicator),
-                self._directory.path,
+                self._database_directory.path,
                 self.data_subdirectory("past"),
-                self._time_us,
-                defer=self.is_guest,
+                self._log_timestamp_us,
+                defer=self.runs_in_host_actor,
             )
         report_corruption = partial(self._handle_corruption, generation)
         config = self.settings.config
-        self._function_call_handler = CallJobFactory(
-            CallContext(
+        self._function_call_job_factory = FunctionCallJobFactory(
+            FunctionCallContext(
                 self.config.database,
                 self.name,
                 self.region,
@@ -508,14 +521,14 @@ class Primary(ActorService):
             self,
             self.replicator,
             self._primary_file,
-            self._workers,
+            self._database_worker_threads,
             self._chunk_handoff,
             self.idle_timer,
             self.archive_manager,
             self._cursors,
             report_corruption,
-            reader_extensions=READER_EXTENSIONS,
-            job_factories={Query: QueryJob, Call: self._function_call_handler.create_job},
+            reader_extensions=READ_CONNECTION_EXTENSIONS,
+            job_factories={Query: QueryJob, Call: self._function_call_job_factory.create_job},
             after_write=indexing.start_if_needed,
         )
         indexing.start_if_needed()
@@ -523,34 +536,36 @@ class Primary(ActorService):
         self._opened_at = boottime()
         self.replicator.on_replay_finished()
         self._startup_gate.on_opened(self._dispatcher)
-        self._start_background_tasks(self.replicator, self._directory)
-        await self.on_open()
+        self._start_background_tasks(self.replicator, self._database_directory)
+        await self.on_database_opened()
 
     def _start_background_tasks(self, replicator: Replicator, directory: DatabaseDirectory) -> None:
         """Start the tasks that repair followers, keep a spare worker process, upload the log and check restores."""
-        registered = self.config.members if self.is_guest else None
+        registered = self.config.members if self.runs_in_host_actor else None
         self._follower_replacer = FollowerReplacer(
             replicator, self.registry_client(), self.request_over_new_connection, registered
         )
         self.spawn(FollowerRejoiner(replicator).run())
         self.spawn(self._follower_replacer.run())
-        if not self.is_guest:
-            self.spawn(self.environment.ensure_spare_worker_process(self.data_subdirectory("spare")))
+        if not self.runs_in_host_actor:
+            self.spawn(self.environment.ensure_idle_ray_worker(self.data_subdirectory("spare")))
         if self.archive_manager is not None:
             self.spawn(self.archive_manager.run(self.time_travel.take_current_snapshot))
-            self._restore_check = RestoreCheck(
+            self._periodic_restore_check = PeriodicRestoreCheck(
                 self.time_travel.verify_restore, directory.path / "drill", wall_seconds
             )
-            self.spawn(self._restore_check.run())
+            self.spawn(self._periodic_restore_check.run())
 
-    def _open_primary_file(self, writer: LogEntryWriter, generation: DatabaseFileGeneration) -> PrimaryFile:
-        return PrimaryFile(
+    def _open_primary_file(
+        self, writer: LogEntryWriter, generation: DatabaseFileGeneration
+    ) -> PrimaryDatabaseFile:
+        return PrimaryDatabaseFile(
             generation,
             writer,
             self._chunk_handoff.put,
             self.settings.config,
             cached_statements=self.process_context.sql_resources.statement_cache_size,
-            extensions=WRITER_EXTENSIONS,
+            extensions=WRITE_CONNECTION_EXTENSIONS,
         )
 
     def _handle_corruption(self, generation: DatabaseFileGeneration, error: Exception) -> None:
@@ -564,21 +579,27 @@ class Primary(ActorService):
             and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS
         ):
             cause = error.summary if isinstance(error, Error) else str(error)
-            self._corruption_problem = (
+            self._persistent_corruption_message = (
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "
                 "Recover an earlier state with `raylite time-travel restore` or `raylite fork`"
             )
-            if self._dispatcher is None or not self._dispatcher.writer.has_unlogged_commit:
+            if self._dispatcher is None or not self._dispatcher.writer.has_commit_missing_from_log:
                 return
         generation.invalidate()
         self.environment.crash(error)
 
-    async def on_open(self) -> None:
+    async def on_database_opened(self) -> None:
         """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
         seconds = self.settings.hibernate_seconds
-        if seconds and not self.is_guest:  # the registry learns of an idle hosted primary from its host
-            registrar = self.environment.peers.internal_registry_proxy(2 * limits.QUIESCE_TIMEOUT_SECONDS)
-            self.spawn(request_hibernation(self.idle_timer, registrar, self.config.database_id, seconds))
+        if (
+            seconds and not self.runs_in_host_actor
+        ):  # the registry learns of an idle hosted primary from its host
+            registrar = self.environment.peers.internal_registry_proxy(
+                2 * limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS
+            )
+            self.spawn(
+                request_hibernation_when_idle(self.idle_timer, registrar, self.config.database_id, seconds)
+            )
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
         """Stop serving before a hibernation or deletion. If cold storage is on, upload every committed entry to it.
@@ -598,11 +619,11 @@ class Primary(ActorService):
         Raises:
             DatabaseNotFound: This primary belongs to a database with another id.
         """
-        self.time_travel.require_database_id(database_id)
+        self.time_travel.require_matching_database_id(database_id)
         leader = self._leader_state()
         if not idle_seconds:
             return (
-                await self._stop_and_upload_log(leader)
+                await self._stop_serving_and_upload_log(leader)
                 if leader is not None and self._follower_replacer is not None
                 else None
             )
@@ -619,7 +640,7 @@ class Primary(ActorService):
                 self._dispatcher.writer, self._primary_file, leader.commit_position
             )
         if (
-            not await upload_and_check_idle(leader, self.archive_manager)
+            not await upload_log_and_check_quiescent(leader, self.archive_manager)
             or self.idle_timer.idle_seconds < idle_seconds
         ):
             return None
@@ -630,7 +651,7 @@ class Primary(ActorService):
         await self._run_once_shutdown.run(self._close)
         return leader.members
 
-    async def _stop_and_upload_log(self, leader: Leader) -> Members:
+    async def _stop_serving_and_upload_log(self, leader: Leader) -> Members:
         """Stop serving, upload every acknowledged write to cold storage, and return the membership.
 
         Raises `Unreachable` if the upload fails or times out.
@@ -646,11 +667,13 @@ class Primary(ActorService):
         """Have the writer create a log entry that changes the membership, so that it is ordered with the writes."""
         assert self._primary_file is not None, "the core proposes nothing before the file is open"
         assert self._dispatcher is not None, "the dispatcher is created with the file"
-        self.spawn(self._log_membership_change(self._dispatcher.writer, self._primary_file, members))
+        self.spawn(self._append_membership_change_entry(self._dispatcher.writer, self._primary_file, members))
 
-    async def _log_membership_change(self, writer: Writer, file: PrimaryFile, members: Members) -> None:
+    async def _append_membership_change_entry(
+        self, writer: Writer, file: PrimaryDatabaseFile, members: Members
+    ) -> None:
         with contextlib.suppress(Unreachable):  # the writer has closed; the next primary continues the change
-            await writer.run_maintenance(partial(file.log_membership_change, members))
+            await writer.run_maintenance(partial(file.append_membership_change_to_log, members))
 
     def on_committed(self) -> None:
         """Notify the writer, the checkpointer, uploads and live queries that the commit index has advanced."""
@@ -677,7 +700,11 @@ class Primary(ActorService):
     def memory_bytes(self) -> int:
         """The estimated memory use of the replication window, the log's history and the idempotency keys."""
         leader, history = self._leader_state(), self.replicator.core.log_history if self.replicator else None
-        keys = self._file_generation.idempotency_keys.memory_bytes if self._file_generation else 0
+        keys = (
+            self._database_file_generation.idempotency_keys.memory_bytes
+            if self._database_file_generation
+            else 0
+        )
         return (
             keys
             + (leader.chunk_window.size_bytes if leader else 0)
@@ -706,8 +733,8 @@ class Primary(ActorService):
 
     def _stop_queries(self) -> None:
         self._accepts_queries = False
-        if self._function_call_handler is not None:
-            self._function_call_handler.stop()
+        if self._function_call_job_factory is not None:
+            self._function_call_job_factory.stop()
         if self._dispatcher is not None:
             self._dispatcher.stop()
 
@@ -729,13 +756,13 @@ class Primary(ActorService):
             await self._cursors.close()
         file, self._primary_file = self._primary_file, None
         if file is not None:
-            await self._workers.run(file.close)
-        await self._workers.stop()
-        await self.process_context.stop_unless_shared()
-        if self._directory is not None:
-            self._directory.unlock()
+            await self._database_worker_threads.run(file.close)
+        await self._database_worker_threads.stop()
+        await self.process_context.stop_unless_owned_by_host()
+        if self._database_directory is not None:
+            self._database_directory.unlock()
 
-    def _replicate_chunks(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
+    def _replicate_log_chunks(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
         if self.replicator is None:
             return
         if chunks:

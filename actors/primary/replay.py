@@ -18,14 +18,14 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.system import Settings
 
-ChunkReader = Callable[[Bookmark], Awaitable[m.Chunks | m.PositionNotFound]]
+LogChunkReader = Callable[[Bookmark], Awaitable[m.Chunks | m.PositionNotFound]]
 
 
 class ArchiveReplay:
     """Applies the log in cold storage to a file, never beyond the entry `until`."""
 
     def __init__(self, settings: Settings, database_id: str, until: Bookmark) -> None:
-        self._settings, self._database_id, self._max_position = settings, database_id, until
+        self._settings, self._database_id, self._replay_limit_position = settings, database_id, until
 
     async def __call__(
         self, generation: DatabaseFileGeneration, goal: Bookmark | None
@@ -42,7 +42,7 @@ class ArchiveReplay:
         job = (
             partial(catch_up_file_to_entry, archive, generation, goal)
             if goal
-            else partial(catch_up, archive, generation, self._max_position)
+            else partial(catch_up, archive, generation, self._replay_limit_position)
         )
         future = asyncio.get_running_loop().run_in_executor(pools.create_restore_executor(), job)
         try:
@@ -56,7 +56,7 @@ class ArchiveReplay:
 
 
 async def recover_database_file(
-    read: ChunkReader,
+    read: LogChunkReader,
     catch_up: ArchiveReplay,
     directory: DatabaseDirectory,
     database_id: str,
@@ -69,19 +69,19 @@ async def recover_database_file(
     propagate.
     """
     generation = await threads.run_in_thread(
-        DatabaseFileGeneration.create_from_previous, directory, database_id
+        DatabaseFileGeneration.take_over_previous_file, directory, database_id
     )
     try:
-        return await _advance_file_to(read, catch_up, generation, position)
+        return await _replay_log_to_position(read, catch_up, generation, position)
     except Corrupt as error:
         fresh = await threads.run_in_thread(
             DatabaseFileGeneration.create_empty, directory, database_id, str(error)
         )
-        return await _advance_file_to(read, catch_up, fresh, position)
+        return await _replay_log_to_position(read, catch_up, fresh, position)
 
 
-async def _advance_file_to(
-    read: ChunkReader, catch_up: ArchiveReplay, generation: DatabaseFileGeneration, position: Bookmark
+async def _replay_log_to_position(
+    read: LogChunkReader, catch_up: ArchiveReplay, generation: DatabaseFileGeneration, position: Bookmark
 ) -> DatabaseFileGeneration:
     first: m.Chunks | None = None
     if generation.applied_position.digest != position.digest:
@@ -89,7 +89,7 @@ async def _advance_file_to(
         if isinstance(response, m.Chunks):
             first = response
         elif response.base.sequence > generation.applied_position.sequence:
-            generation = await _advance_from_cold_storage(read, catch_up, generation, response.base)
+            generation = await _replay_from_cold_storage(read, catch_up, generation, response.base)
     generation = await _replay_follower_log(read, generation, position, first)
     if generation.replay_target_position is not None:
         raise Corrupt(
@@ -100,8 +100,8 @@ async def _advance_file_to(
     return generation
 
 
-async def _advance_from_cold_storage(
-    read: ChunkReader, catch_up: ArchiveReplay, generation: DatabaseFileGeneration, base: Bookmark
+async def _replay_from_cold_storage(
+    read: LogChunkReader, catch_up: ArchiveReplay, generation: DatabaseFileGeneration, base: Bookmark
 ) -> DatabaseFileGeneration:
     """Advance the file to the newest entry in cold storage.
 
@@ -124,7 +124,7 @@ async def _advance_from_cold_storage(
 
 
 async def _replay_follower_log(
-    read: ChunkReader, generation: DatabaseFileGeneration, position: Bookmark, first: m.Chunks | None
+    read: LogChunkReader, generation: DatabaseFileGeneration, position: Bookmark, first: m.Chunks | None
 ) -> DatabaseFileGeneration:
     """Apply the followers' log to the file, up to `position`. `first` is the first batch, if it was already read."""
     with DatabaseFileReplay(generation, position) as replay:

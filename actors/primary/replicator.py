@@ -10,22 +10,22 @@ from typing import Protocol, cast
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
-from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
+from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendRebase
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import NewlyWrittenChunk
-from raylite.actors.core.gate import Respond, ResponseAwaitingCommit
+from raylite.actors.core.gate import ResponseAwaitingCommit, SendQueryResponse
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.progress import PeerState, follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import AdoptedLog, SendPromiseRequest
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.compaction import CompactionRequester
-from raylite.actors.primary.evidence import supply_commit_evidence
+from raylite.actors.primary.evidence import supply_known_commit_to_takeover
 from raylite.actors.primary.log_reader import LogReader
 from raylite.actors.primary.outbox import PeerOutbox
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -38,7 +38,7 @@ _SendResponseCallback = Callable[[Bookmark, Error | None], None]
 """The callback that sends a response once its log entry is committed. It gets a bookmark, and an error or None."""
 
 
-class ReplicatorOwner(Protocol):
+class ReplicatorCallbacks(Protocol):
     """The callbacks through which a `Replicator` drives its primary."""
 
     def begin_epoch(self, adopted: AdoptedLog) -> None:
@@ -62,25 +62,25 @@ class Replicator:
 
     Attributes:
         is_idle: Whether this is a hosted primary without work, in which case no timer is running.
-        membership_review_events: Events that are set when the members may need attention. See
+        membership_review_wakeups: Events that are set when the members may need attention. See
             `request_membership_review`.
     """
 
     def __init__(
-        self, service: ActorService, owner: ReplicatorOwner, primary_core: core.PrimaryStateMachine
+        self, service: ActorService, owner: ReplicatorCallbacks, primary_core: core.PrimaryStateMachine
     ) -> None:
         self.core, self.write_batcher = primary_core, service.write_batcher
-        self._primary_actor, self._owner = service, owner
+        self._primary_actor, self._primary_callbacks = service, owner
         self._follower_links: dict[str, ReconnectingActorLink] = {}
         self._outboxes: dict[str, PeerOutbox] = {}
         self._replica_connections: dict[str, Connection] = {}
-        self._replicas_sent_epoch_table: set[str] = set()
+        self._replicas_given_epoch_table: set[str] = set()
         self._last_commit_time_us = 0
         self.is_idle, self._tick_loop_wake_event = False, asyncio.Event()
-        self.membership_review_events: list[asyncio.Event] = []
+        self.membership_review_wakeups: list[asyncio.Event] = []
         self._compaction_requester = CompactionRequester(self.core, self._get_follower_link)
         self.read_log = LogReader(primary_core, self._get_follower_link).read
-        service.spawn(supply_commit_evidence(primary_core.takeover, service, primary_core.name))
+        service.spawn(supply_known_commit_to_takeover(primary_core.takeover, service, primary_core.name))
         self._tick_task = service.spawn(self._run_tick_loop())
 
     # Events from the database
@@ -107,7 +107,7 @@ class Replicator:
         for member in self.core.members.all_members:
             release = m.ReleaseLease(self.core.database_id, member.incarnation, self.core.epoch)
             if (link := self._follower_links.get(follower_peer_id(member))) is not None:
-                link.post_request(release, lambda reply: None)
+                link.send_request_if_connected(release, lambda reply: None)
         await asyncio.sleep(0)
 
     def compact_follower_logs(self, uploaded: Bookmark) -> None:
@@ -119,7 +119,7 @@ class Replicator:
         """Wait briefly for followers that were disconnected during an idle period to reconnect and catch up."""
         self._execute_effects(self.core.broadcast_commit_position(boottime()))
         leader, deadline = self.core.leader, boottime() + limits.RETRY_DELAY_SECONDS
-        while self.core.has_on_demand_heartbeats and leader is not None and (now := boottime()) < deadline:
+        while self.core.omits_periodic_heartbeats and leader is not None and (now := boottime()) < deadline:
             if all(
                 one.state is PeerState.STREAMING for one in leader.peers.values() if one.is_responsive(now)
             ):
@@ -141,13 +141,13 @@ class Replicator:
         Such a primary sends no heartbeats while idle, so its view of the followers may be stale. The refresh
         lets it judge the query's retry by their current state.
         """
-        if self.core.has_on_demand_heartbeats:
+        if self.core.omits_periodic_heartbeats:
             self.resume_replication()
 
     async def has_lease(self) -> bool:
         """Return whether the primary's lease is valid now. A hosted primary first tries to renew an expired lease."""
         leader, now = self.core.leader, boottime()
-        if leader is not None and self.core.has_on_demand_heartbeats and not leader.holds_lease(now):
+        if leader is not None and self.core.omits_periodic_heartbeats and not leader.holds_lease(now):
             decided = asyncio.Event()
             deadline = now + limits.PEER_UNRESPONSIVE_SECONDS
             on_release: _SendResponseCallback = lambda bookmark, error: decided.set()  # noqa: E731
@@ -162,10 +162,10 @@ class Replicator:
         if self.core.phase is not core.PrimaryPhase.OVER:
             for peer in self._follower_links:
                 self._compaction_requester.schedule_retry(peer)
-            self._execute_effects(self.core.contact_followers(boottime()))
+            self._execute_effects(self.core.send_due_heartbeats_and_probes(boottime()))
             self._leave_idle_state()
 
-    def has_pending_work_for(self, follower: str) -> bool:
+    def needs_to_contact_follower(self, follower: str) -> bool:
         """Return whether this follower is unresponsive, or may still lack a log entry or a compaction request."""
         leader = self.core.leader
         if leader is None:
@@ -178,7 +178,7 @@ class Replicator:
 
     def request_membership_review(self) -> None:
         """Wake the tasks that rejoin and replace followers."""
-        for due in self.membership_review_events:
+        for due in self.membership_review_wakeups:
             due.set()
 
     def replace_member(self, former: Member, newcomer: Member) -> None:
@@ -192,7 +192,7 @@ class Replicator:
         """Abandon a membership change whose new follower has not caught up."""
         self._execute_effects(self.core.change_members(self.core.members.current, boottime()))
 
-    async def send_request(self, member: Member, message: m.Join | m.InspectLog) -> Payload | None:
+    async def send_request(self, member: Member, message: m.Join | m.InspectLog) -> WireMessage | None:
         """Send a request to a follower, whatever its incarnation, and return the response.
 
         Raises an `Error` if the follower is not connected or the call fails.
@@ -217,7 +217,7 @@ class Replicator:
             )
         elif leader and message.committed.epoch > leader.epoch:
             self.renew_lease()  # this primary is then fenced, or has a lease at the replica's next attempt
-        self._drop_replica(peer)
+        self._disconnect_replica(peer)
         self._replica_connections[peer] = connection
         try:
             effects = self.core.add_replica(peer, message.committed, boottime())
@@ -236,7 +236,7 @@ class Replicator:
                 on_up=lambda connection: self._on_peer_connected(peer),
                 on_down=lambda: self._on_peer_disconnected(peer),
                 handler=lambda connection, payload: None,
-                on_demand=self.core.has_on_demand_heartbeats,
+                on_demand=self.core.omits_periodic_heartbeats,
             )
         return self._follower_links[peer]
 
@@ -246,12 +246,12 @@ class Replicator:
 
     def _on_peer_disconnected(self, peer: str) -> None:
         self._replica_connections.pop(peer, None)
-        self._replicas_sent_epoch_table.discard(peer)
+        self._replicas_given_epoch_table.discard(peer)
         if peer in self._outboxes:
             self._outboxes[peer].clear()
         self.core.on_peer_disconnected(peer)
 
-    def _drop_replica(self, peer: str) -> None:
+    def _disconnect_replica(self, peer: str) -> None:
         connection = self._replica_connections.pop(peer, None)
         if connection is not None:
             connection.close()
@@ -262,7 +262,7 @@ class Replicator:
         if self._replica_connections.get(peer) is connection:
             self._on_peer_disconnected(peer)
 
-    def _on_peer_response(self, peer: str, reply: Payload | Error | None) -> None:
+    def _on_peer_response(self, peer: str, reply: WireMessage | Error | None) -> None:
         if isinstance(reply, m.FollowerReply):
             self._execute_effects(self.core.on_reply(peer, reply, boottime()))
 
@@ -272,7 +272,7 @@ class Replicator:
         """Execute the effects from `PrimaryStateMachine` in order. Each append is flushed before the next is built."""
         for effect in effects:
             match effect:
-                case Respond():
+                case SendQueryResponse():
                     cast("_SendResponseCallback", effect.token)(effect.bookmark, effect.error)
                 case SendAppend():
                     self.write_batcher.flush()
@@ -280,25 +280,28 @@ class Replicator:
                         assert self.core.leader is not None, "only a leader ships chunks"
                         window = self.core.leader.chunk_window
                         outbox = PeerOutbox(
-                            window, self._send_append, self._on_chunks_missing, self._primary_actor.spawn
+                            window,
+                            self._send_append,
+                            self._on_log_chunks_unavailable,
+                            self._primary_actor.spawn,
                         )
                         self._outboxes[effect.peer_id] = outbox
                     self._outboxes[effect.peer_id].send_or_queue(effect)
                 case SendPromiseRequest():
-                    self._send_promise_request(effect)
-                case ForwardChunks():
+                    self._send_epoch_promise_request(effect)
+                case ForwardChunksToLaggingPeer():
                     self._send_append(effect, list(effect.chunks))
-                case FetchChunks():
-                    self._request_chunks(effect)
+                case FetchChunksFromFollower():
+                    self._fetch_log_chunks_from_follower(effect)
                 case SendRebase():
-                    self._send_rebase(effect)
+                    self._send_follower_log_rebase(effect)
                 case lead.NotifyReplicaOfDivergence():
                     self._disconnect_diverged_replica(effect.peer_id)
                 case lead.Committed():
                     self._last_commit_time_us = wall_us()
-                    self._owner.on_committed()
+                    self._primary_callbacks.on_committed()
                 case _:
-                    self._forward_effect_to_owner(effect)
+                    self._forward_effect_to_primary(effect)
         if self.is_idle and self.core.needs_tick(boottime()):
             self._leave_idle_state()
 
@@ -308,30 +311,30 @@ class Replicator:
         for link in self._follower_links.values():
             link.request_connection()
 
-    def _forward_effect_to_owner(self, effect: core.Effect) -> None:
+    def _forward_effect_to_primary(self, effect: core.Effect) -> None:
         match effect:
             case core.BeginEpoch():
-                self._owner.begin_epoch(effect.adopted)
-            case core.StartReplay():
-                self._owner.start_log_replay(effect.position)
+                self._primary_callbacks.begin_epoch(effect.adopted)
+            case core.ReplayLogIntoDatabase():
+                self._primary_callbacks.start_log_replay(effect.position)
             case ProposeMembers():
-                self._owner.propose_membership(effect.members)
+                self._primary_callbacks.propose_membership(effect.members)
                 self.request_membership_review()
             case lead.Fenced():
-                self._owner.on_fenced(effect.epoch)
+                self._primary_callbacks.on_fenced(effect.epoch)
             case _:
                 raise TypeError(f"no one carries out {effect}")
 
-    def _send_promise_request(self, effect: SendPromiseRequest) -> None:
+    def _send_epoch_promise_request(self, effect: SendPromiseRequest) -> None:
         peer = follower_peer_id(effect.member)
-        self._get_follower_link(effect.member).post_request(
+        self._get_follower_link(effect.member).send_request_if_connected(
             effect.message, lambda reply: self._on_peer_response(peer, reply)
         )
 
-    def _on_chunks_missing(self, peer: str, first: int) -> None:
+    def _on_log_chunks_unavailable(self, peer: str, first: int) -> None:
         self._execute_effects(self.core.on_chunks_unavailable(peer, first, boottime()))
 
-    def _send_append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
+    def _send_append(self, effect: SendAppend | ForwardChunksToLaggingPeer, chunks: list[bytes]) -> None:
         leader = self.core.leader
         peer = effect.peer_id
         if leader is None or peer not in leader.peers or self.core.phase is core.PrimaryPhase.OVER:
@@ -347,10 +350,10 @@ class Replicator:
         newest: Bookmark | None = None
         if (
             member is None
-            and peer not in self._replicas_sent_epoch_table
+            and peer not in self._replicas_given_epoch_table
             and self.core.log_history is not None
         ):
-            self._replicas_sent_epoch_table.add(peer)
+            self._replicas_given_epoch_table.add(peer)
             epochs, newest = self.core.log_history.epoch_table, leader.commit_position
         message = m.Append(
             self.core.database_id,
@@ -365,28 +368,28 @@ class Replicator:
             self._last_commit_time_us,
             epochs,
             newest,
-            self.core.has_on_demand_heartbeats,
+            self.core.omits_periodic_heartbeats,
         )
         connection.send_with_callback(message, partial(self._on_peer_response, peer))
 
-    def _request_chunks(self, effect: FetchChunks) -> None:
+    def _fetch_log_chunks_from_follower(self, effect: FetchChunksFromFollower) -> None:
         request = m.ReadChunks(
             self.core.database_id,
             effect.source_follower.incarnation,
             effect.after_position,
-            limits.FOLLOWER_LOG_READ_BYTES,
+            limits.FOLLOWER_LOG_BYTES_PER_READ,
         )
-        self._get_follower_link(effect.source_follower).post_request(
+        self._get_follower_link(effect.source_follower).send_request_if_connected(
             request, lambda reply: self._on_chunks_fetched(effect, reply)
         )
 
-    def _on_chunks_fetched(self, effect: FetchChunks, reply: Payload | Error | None) -> None:
+    def _on_chunks_fetched(self, effect: FetchChunksFromFollower, reply: WireMessage | Error | None) -> None:
         if not isinstance(reply, m.FollowerReply):
             reply = m.NoSuchLog(self.core.database_id, 0)
         chunks = parse_chunks_metadata(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
         self._execute_effects(self.core.on_fetch_reply(effect.peer_id, reply, chunks, boottime()))
 
-    def _send_rebase(self, effect: SendRebase) -> None:
+    def _send_follower_log_rebase(self, effect: SendRebase) -> None:
         leader = self.core.leader
         member = (
             leader.peers[effect.peer_id].follower_member
@@ -397,7 +400,7 @@ class Replicator:
             message = m.Rebase(
                 leader.database, member.incarnation, effect.message_number, leader.epoch, effect.new_log_base
             )
-            self._get_follower_link(member).post_request(
+            self._get_follower_link(member).send_request_if_connected(
                 message, lambda reply: self._on_peer_response(effect.peer_id, reply)
             )
 
@@ -410,7 +413,7 @@ class Replicator:
         if peer in self._replica_connections:
             diverged = m.Diverged(self.core.database_id, self.core.epoch)
             self._replica_connections[peer].send_with_callback(diverged, lambda reply: None)
-            self._drop_replica(peer)
+            self._disconnect_replica(peer)
 
     async def _run_tick_loop(self) -> None:
         while True:
@@ -427,17 +430,17 @@ class Replicator:
                     "that the primary chose during failover",
                 )
             self._compaction_requester.send_due_retries()
-            if self.core.has_on_demand_heartbeats:
-                await self._wait_for_work()
+            if self.core.omits_periodic_heartbeats:
+                await self._wait_until_tick_is_needed()
             await asyncio.sleep(limits.PRIMARY_TICK_SECONDS)
 
-    async def _wait_for_work(self) -> None:
+    async def _wait_until_tick_is_needed(self) -> None:
         leader = self.core.leader
         if not self.core.needs_tick(boottime()):
             self.is_idle = True
             self._tick_loop_wake_event.clear()
             await self._tick_loop_wake_event.wait()
-        elif leader is not None and leader.is_repairing_follower:
+        elif leader is not None and leader.is_rejoining_or_replacing_follower:
             self.request_membership_review()
 
     def _close_former_member_links(self, contacts: set[str]) -> None:

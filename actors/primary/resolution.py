@@ -23,18 +23,22 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, NotPrimary, Unreachable
 
 
-class ConflictResolver:
+class LogConflictResolver:
     """Implements `raylite resolve`, which keeps this primary's history when a follower or cold storage has another.
 
     Each step is safe to repeat, and returns messages that say what it did.
     """
 
     def __init__(self, service: ActorService, replicator: Replicator) -> None:
-        self._primary_actor, self._replicator, self._primary_core = service, replicator, replicator.core
+        self._primary_actor, self._replicator, self._primary_state_machine = (
+            service,
+            replicator,
+            replicator.core,
+        )
 
-    def unblock_takeover(self) -> list[str]:
+    def allow_takeover_with_data_loss(self) -> list[str]:
         """Let a starting primary take over although its followers lack a committed entry, which is then lost."""
-        takeover = self._primary_core.takeover
+        takeover = self._primary_state_machine.takeover
         if not takeover.is_blocked_on_absent_members:
             return []
         messages = self._write_audit_record(
@@ -49,16 +53,18 @@ class ConflictResolver:
         Args:
             others: Followers to check besides the members. A former member may have such a log too.
         """
-        leader, history = self._primary_core.leader, self._primary_core.log_history
+        leader, history = self._primary_state_machine.leader, self._primary_state_machine.log_history
         if leader is None or history is None:
-            raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
-        followers = sorted({*others, *(one.follower for one in self._primary_core.followers_to_connect)})
-        inspect = m.InspectLog(self._primary_core.database_id)
+            raise NotPrimary(self._primary_state_machine.name, self._primary_state_machine.epoch)
+        followers = sorted(
+            {*others, *(one.follower for one in self._primary_state_machine.followers_to_connect)}
+        )
+        inspect = m.InspectLog(self._primary_state_machine.database_id)
         requests = (self._primary_actor.request_over_new_connection(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
         # The entries of a newer primary would look like a conflict.
         if not await self._replicator.has_lease():
-            raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
+            raise NotPrimary(self._primary_state_machine.name, self._primary_state_machine.epoch)
         messages: list[str] = []
         for follower, holding in zip(followers, answers, strict=True):
             if isinstance(holding, Error):
@@ -87,15 +93,15 @@ class ConflictResolver:
             NotPrimary: The other history has reached this primary's epoch. The primary restarts in a higher epoch,
                 and the caller must repeat the request.
         """
-        foreign, leader = await archiving.find_conflicting_entry(), self._primary_core.leader
+        foreign, leader = await archiving.find_diverged_archive_position(), self._primary_state_machine.leader
         if foreign is None:
             return []
         if leader is None or not await self._replicator.has_lease():
-            raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
+            raise NotPrimary(self._primary_state_machine.name, self._primary_state_machine.epoch)
         if foreign.epoch >= leader.epoch:
-            await self._restart_above_epoch(foreign.epoch)
-            raise NotPrimary(self._primary_core.name, self._primary_core.epoch)
-        await archiving.restart_archive_from_snapshot(take_snapshot)
+            await self._restart_primary_in_higher_epoch(foreign.epoch)
+            raise NotPrimary(self._primary_state_machine.name, self._primary_state_machine.epoch)
+        await archiving.resume_archive_from_live_snapshot(take_snapshot)
         return [
             self._write_audit_record(
                 f"resumed uploads to cold storage, superseding the conflicting history that ends at {foreign}"
@@ -104,13 +110,13 @@ class ConflictResolver:
 
     async def report_cold_storage_conflict(self, archiving: ArchiveManager) -> list[str]:
         """Return a message for the operator if cold storage holds a conflicting history, or else an empty list."""
-        foreign = await archiving.find_conflicting_entry()
+        foreign = await archiving.find_diverged_archive_position()
         if foreign is None:
             return []
         return [f"did not change cold storage, which holds a conflicting history up to {foreign}"]
 
-    async def _restart_above_epoch(self, epoch: int) -> None:
-        core = self._primary_core
+    async def _restart_primary_in_higher_epoch(self, epoch: int) -> None:
+        core = self._primary_state_machine
         self._replicator.stop()  # or the promises would fence this primary, and a fenced primary is not restarted
         try:
             requests = (
@@ -136,7 +142,7 @@ class ConflictResolver:
 
         async def read(after: Bookmark) -> m.Chunks | m.PositionNotFound:
             request = m.ReadChunks(
-                holding.database, holding.incarnation, after, limits.FOLLOWER_LOG_READ_BYTES
+                holding.database, holding.incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ
             )
             reply = await self._primary_actor.request_over_new_connection(follower, request)
             if not isinstance(reply, m.Chunks | m.PositionNotFound):
@@ -145,7 +151,7 @@ class ConflictResolver:
 
         folder = self._primary_actor.data_subdirectory("lost")
         target, scratch = (
-            folder / f"{self._primary_core.name}-{holding.tail}.sqlite",
+            folder / f"{self._primary_state_machine.name}-{holding.tail}.sqlite",
             folder / f"scratch-{token_hex(8)}",
         )
         with translate_disk_full(folder):
@@ -157,7 +163,7 @@ class ConflictResolver:
                 generation = await recover_database_file(
                     read, advance, directory, holding.database, holding.tail
                 )
-                await threads.run_in_thread(_move_durably, generation.database_path, target)
+                await threads.run_in_thread(_move_file_durably, generation.database_path, target)
             finally:
                 directory.unlock()
                 await threads.run_in_thread(partial(shutil.rmtree, scratch, ignore_errors=True))
@@ -165,12 +171,14 @@ class ConflictResolver:
 
     def _write_audit_record(self, text: str) -> str:
         log.write_audit_record(
-            log.AuditRecord("", f"resolve: {text}", self._primary_core.name, log.AUDIT_OUTCOME_SUCCEEDED)
+            log.AuditRecord(
+                "", f"resolve: {text}", self._primary_state_machine.name, log.AUDIT_OUTCOME_SUCCEEDED
+            )
         )
         return text
 
 
-def _move_durably(source: Path, target: Path) -> None:
+def _move_file_durably(source: Path, target: Path) -> None:
     files = RealFileSystem()
     descriptor = files.open(source)
     try:

@@ -13,12 +13,12 @@ from raylite.actors.cold import pools
 from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.cold.schedule import start_delay_for_overdue_work
 from raylite.actors.platform import machine, threads
-from raylite.actors.storage.files import as_storage_full
+from raylite.actors.storage.files import to_storage_full_if_no_space
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.status import Verified
 
-WallClockSeconds = Callable[[], float]
+GetUnixTimeSeconds = Callable[[], float]
 
 
 class _RestoreCheckRecord(msgspec.Struct, frozen=True):
@@ -33,7 +33,7 @@ class _RestoreCheckRecord(msgspec.Struct, frozen=True):
     found: Verified | None
 
 
-class RestoreCheck:
+class PeriodicRestoreCheck:
     """Periodically restores the database from cold storage alone, and compares the result with the live file.
 
     Only a restore proves that restores work. The schedule survives a failover, because the file `record` holds the last
@@ -41,9 +41,9 @@ class RestoreCheck:
     """
 
     def __init__(
-        self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: WallClockSeconds
+        self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: GetUnixTimeSeconds
     ) -> None:
-        self._verify_restore, self._record_path, self._clock = verify, record, clock
+        self._verify_restore, self._last_check_record_path, self._clock = verify, record, clock
         self._last_check_record = _read_check_record(record)
         self._failure_message, self._failure_count = "", 0
 
@@ -72,11 +72,11 @@ class RestoreCheck:
             # Less than the shortest interval, 0.9 of the period, so that the first one is never due at the start.
             before = 0.8 * limits.DRILL_SECONDS * machine.current_machine.random()
             with contextlib.suppress(Error):
-                await self._store_record(_RestoreCheckRecord(self._clock() - before, None))
+                await self._store_check_record(_RestoreCheckRecord(self._clock() - before, None))
         while True:
             await asyncio.sleep(self._seconds_until_next_check())
             try:
-                async with pools.acquire_test_restore_slot():
+                async with pools.acquire_restore_check_slot():
                     found = await self._verify_restore()
                 await self.record_result(found)
             except Error as error:
@@ -87,16 +87,16 @@ class RestoreCheck:
 
     async def record_result(self, found: Verified) -> None:
         """Record the result of a scheduled or manual verification."""
-        await self._store_record(_RestoreCheckRecord(self._clock(), found))
+        await self._store_check_record(_RestoreCheckRecord(self._clock(), found))
         self._failure_message, self._failure_count = "", 0
 
-    async def _store_record(self, record: _RestoreCheckRecord) -> None:
+    async def _store_check_record(self, record: _RestoreCheckRecord) -> None:
         self._last_check_record = record
-        await threads.run_in_thread(_write_check_record, self._record_path, record)
+        await threads.run_in_thread(_write_check_record, self._last_check_record_path, record)
 
     def _seconds_until_next_check(self) -> float:
         if self._failure_count:
-            longer = limits.COLD_LONGEST_RETRY_SECONDS * 2.0 ** min(self._failure_count, 9)
+            longer = limits.COLD_STORAGE_MAX_RETRY_SECONDS * 2.0 ** min(self._failure_count, 9)
             return min(longer, limits.DRILL_SECONDS * 0.1)
         assert self._last_check_record is not None, "`run` has written a record"
         due = limits.DRILL_SECONDS * (0.9 + 0.2 * machine.current_machine.random()) - (
@@ -120,4 +120,4 @@ def _write_check_record(path: Path, record: _RestoreCheckRecord) -> None:
     try:
         path.write_bytes(msgspec.json.encode(record))
     except OSError as error:
-        raise as_storage_full(error, str(path)) from error
+        raise to_storage_full_if_no_space(error, str(path)) from error

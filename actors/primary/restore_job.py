@@ -6,7 +6,7 @@ import threading
 from pathlib import Path
 
 from raylite.actors.features.files.load import open_immutable_database
-from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob
 from raylite.policies import limits
 from raylite.policies.errors import (
@@ -21,37 +21,37 @@ class RestoreJob(InternalWriteJob):
     The file is opened at once, so it may be removed while the job is queued.
 
     Attributes:
-        undo_bookmark: After the job has run, the bookmark from before the restore.
+        bookmark_before_restore: After the job has run, the bookmark from before the restore.
     """
 
     def __init__(self, path: Path, bookmark: str) -> None:
         """Open the SQLite file to restore from. Raises `Unreachable` if the file has already been removed."""
         self._source_connection = open_immutable_database(path)
         super().__init__(limits.IMPORT_EXPORT_TIMEOUT_SECONDS, bookmark)
-        self._source_lock = threading.Lock()  # never waited for
+        self._source_connection_lock = threading.Lock()  # never waited for
         self._is_closed = False
-        self.undo_bookmark = ""
+        self.bookmark_before_restore = ""
 
     def close(self) -> None:
         """Close the source file. If `run` is still using the file, as after a stop, `run` closes it when it ends."""
         self._is_closed = True
-        if self._source_lock.acquire(blocking=False):
+        if self._source_connection_lock.acquire(blocking=False):
             self._source_connection.close()
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
+    def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         """Replace the database's content with the source file's.
 
         Raises `refusal`, if there is one, or SQLite's error. Nothing has changed in either case.
         """
         if refusal is not None:
             raise refusal.with_traceback(None)
-        if not self._source_lock.acquire(blocking=False):
+        if not self._source_connection_lock.acquire(blocking=False):
             raise Interrupted("the restore")
         try:
-            before, result = file.replace_content(self._source_connection)
+            before, result = file.replace_database_content(self._source_connection)
         finally:
-            self._source_lock.release()
+            self._source_connection_lock.release()
             if self._is_closed:
                 self.close()
-        self.undo_bookmark = str(before)
+        self.bookmark_before_restore = str(before)
         return result

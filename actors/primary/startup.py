@@ -15,13 +15,13 @@ from raylite.actors.platform import machine, threads
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.system import PrimaryConfig
 
 
-def create_primary_core(
+def create_primary_state_machine(
     config: PrimaryConfig, directory: DatabaseDirectory, lease_seconds: float, *, hosted: bool
 ) -> PrimaryStateMachine:
     """Create a primary's replication state machine.
@@ -43,19 +43,19 @@ def create_primary_core(
         with contextlib.suppress(Corrupt, OSError):  # the takeover then has one more round trip
             record = directory.read_file_metadata()
             if record is not None and record.database_id == config.database_id:
-                core.takeover.start_above_epoch(
+                core.takeover.propose_only_above_epoch(
                     (record.replay_target_position or record.applied_position).epoch
                 )
     return core
 
 
-async def recover_and_open_file(
+async def recover_and_open_database_file(
     actor: str,
     replay: Callable[[], Awaitable[DatabaseFileGeneration]],
-    connect: Callable[[DatabaseFileGeneration], PrimaryFile],
+    connect: Callable[[DatabaseFileGeneration], PrimaryDatabaseFile],
     workers: DatabaseWorkers,
     failed: Callable[[StorageFull | Unreachable], None],
-) -> tuple[DatabaseFileGeneration, PrimaryFile]:
+) -> tuple[DatabaseFileGeneration, PrimaryDatabaseFile]:
     """Bring the primary's database file up to date with the log and open it, retrying until that succeeds.
 
     Args:
@@ -70,7 +70,7 @@ async def recover_and_open_file(
         try:
             generation = await replay()
             opening = workers.run(partial(connect, generation))
-            return generation, await threads.await_thread_result(opening, discard=PrimaryFile.close)
+            return generation, await threads.await_thread_result(opening, discard=PrimaryDatabaseFile.close)
         except (StorageFull, Unreachable) as error:
             failed(error)
         except Error as error:  # cold storage denies access, belongs to another system or is corrupt

@@ -69,8 +69,8 @@ def _describe_state(core: PrimaryStateMachine | None) -> str:
 def _describe_takeover_problem(core: PrimaryStateMachine | None) -> str:
     if core is None:
         return "the primary is starting and has not locked its directory yet"
-    if core.takeover.conflicting_followers:
-        names = ", ".join(one.follower for one in core.takeover.conflicting_followers)
+    if core.takeover.followers_with_diverged_log:
+        names = ", ".join(one.follower for one in core.takeover.followers_with_diverged_log)
         return (
             f"data loss: the committed log entries on {names} conflict with those on the other followers. "
             "Start all of the database's followers"

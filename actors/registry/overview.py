@@ -11,7 +11,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.repair.audit import FollowerLogAudit, find_missing_logs, followers_of
+from raylite.actors.registry.repair.audit import FollowerLogAudit, find_missing_logs, member_follower_names
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -30,7 +30,7 @@ For the other databases, the overview uses the results of `FollowerLogAudit`.
 _FIRST_LOG_AUDIT_WAIT_SECONDS: Final = 2.0
 """Time that an overview waits for a new registry's first audit of all databases' followers."""
 
-DialFollower = Callable[[str], Awaitable[Connection]]
+ConnectToFollower = Callable[[str], Awaitable[Connection]]
 
 
 class ClusterOverviewBuilder:
@@ -45,22 +45,22 @@ class ClusterOverviewBuilder:
         surveyor: NodeSurveyor,
         followers: FollowerClient,
         audit: FollowerLogAudit,
-        dial: DialFollower,
+        dial: ConnectToFollower,
     ) -> None:
         self._databases, self._node_surveyor, self._follower_client = databases, surveyor, followers
-        self._follower_audit, self._dial_follower = audit, dial
-        self._first_catalogue_page: Sequence[DatabaseEntry] = ()
+        self._follower_log_audit, self._connect_to_follower = audit, dial
+        self._databases_to_probe: Sequence[DatabaseEntry] = ()
         self._database_count = 0
-        self._has_reported_before_first_audit = False
+        self._reported_provisional_tolerance = False
         self._cached_fault_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
 
     @property
-    def incomplete_audit_warning(self) -> str:
+    def provisional_tolerance_warning(self) -> str:
         """A warning that the reported fault tolerance is provisional, or "" if it is not.
 
         An overview that needs the unfinished first audit of the followers' logs says that no node may be lost.
         """
-        if self._has_reported_before_first_audit and not self._follower_audit.first_scan_done.is_set():
+        if self._reported_provisional_tolerance and not self._follower_log_audit.first_scan_done.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
 
@@ -72,30 +72,31 @@ class ClusterOverviewBuilder:
         Without a quorum, use the last known catalogue, so that the caller can still see which actors are down.
         """
         present, catalogue, awake = (
-            await self._node_surveyor.follower_sites_on_live_nodes(),
+            await self._node_surveyor.followers_on_live_nodes(),
             self._databases.catalogue,
             self._databases.awake_databases,
         )
         if has_quorum:
             with contextlib.suppress(Unavailable):
-                self._first_catalogue_page, self._database_count = (
+                self._databases_to_probe, self._database_count = (
                     await catalogue.list_page("", MAX_DATABASES_PROBED_PER_OVERVIEW),
                     await catalogue.count(),
                 )
         is_covered = (
-            self._database_count <= len(self._first_catalogue_page) or await self._wait_for_first_audit()
+            self._database_count <= len(self._databases_to_probe)
+            or await self._wait_for_first_follower_log_audit()
         )
         dedicated = [awake.entries_by_name[name] for name in sorted(awake.dedicated_database_names)]
-        entries = [one for one in (*self._first_catalogue_page, *dedicated) if one.members is not None]
+        entries = [one for one in (*self._databases_to_probe, *dedicated) if one.members is not None]
         running = {one.database_id: one.members for one in entries if one.members and not one.is_hibernating}
         audited = (
-            self._follower_audit.follower_sets_holding_logs
-            if self._database_count > len(self._first_catalogue_page)
+            self._follower_log_audit.follower_sets_holding_logs
+            if self._database_count > len(self._databases_to_probe)
             else set[frozenset[str]]()
         )
         asleep = [one for one in entries if one.is_hibernating]
         found, missing, responding = await asyncio.gather(
-            find_followers_holding_logs(self._dial_follower, running | {registry_id: members}),
+            find_followers_holding_logs(self._connect_to_follower, running | {registry_id: members}),
             find_missing_logs(self._follower_client.send_request, asleep),
             self._follower_client.find_responsive_followers(
                 [site.follower for site in present] if audited else ()
@@ -103,7 +104,7 @@ class ClusterOverviewBuilder:
         )
         holder_sets = {frozenset(names) for names in found.values()}
         for entry in asleep:
-            lost = ((one, missing[one]) for one in followers_of(entry.members))
+            lost = ((one, missing[one]) for one in member_follower_names(entry.members))
             holder_sets.add(
                 frozenset(one for one, ids in lost if ids is not None and entry.database_id not in ids)
             )
@@ -115,7 +116,7 @@ class ClusterOverviewBuilder:
             )
         tolerated, is_crowded = self._cached_fault_tolerance[1]
         if not is_covered:
-            tolerated, self._has_reported_before_first_audit = min(tolerated, 0), True
+            tolerated, self._reported_provisional_tolerance = min(tolerated, 0), True
 
         # A follower that was replaced everywhere, and whose node is gone, is not missed.
         named = {
@@ -127,9 +128,9 @@ class ClusterOverviewBuilder:
         named = named.union((site.follower for site in present), *audited)
         actors = (
             REGISTRY_ACTOR_NAME,
-            *(site.follower for site in self._node_surveyor.follower_sites if site.follower in named),
+            *(site.follower for site in self._node_surveyor.follower_locations if site.follower in named),
             *hosts,
-            *(actor for entry in dedicated for actor in entry.hosts_of_expected_actors),
+            *(actor for entry in dedicated for actor in entry.host_actor_by_primary_or_replica),
         )
         return SystemOverview(
             actors,
@@ -139,11 +140,11 @@ class ClusterOverviewBuilder:
             awake.hosted_database_count,
         )
 
-    async def _wait_for_first_audit(self) -> bool:
+    async def _wait_for_first_follower_log_audit(self) -> bool:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_FIRST_LOG_AUDIT_WAIT_SECONDS):
-                await self._follower_audit.first_scan_done.wait()
-        return self._follower_audit.first_scan_done.is_set()
+                await self._follower_log_audit.first_scan_done.wait()
+        return self._follower_log_audit.first_scan_done.is_set()
 
 
 def _compute_fault_tolerance(
@@ -159,7 +160,7 @@ def _compute_fault_tolerance(
 
 
 async def find_followers_holding_logs(
-    dial: DialFollower, databases: Mapping[str, Members]
+    dial: ConnectToFollower, databases: Mapping[str, Members]
 ) -> Mapping[str, set[str]]:
     """Return by database id the followers that respond, hold the log, and are members according to the newest log.
 
@@ -171,9 +172,13 @@ async def find_followers_holding_logs(
 
     async def inspect_follower(follower: str) -> None:
         with contextlib.suppress(Error, TimeoutError):
-            asked = [database for database, members in databases.items() if _is_member(members, follower)]
+            asked = [
+                database
+                for database, members in databases.items()
+                if _is_follower_current_member(members, follower)
+            ]
             for found in await asyncio.wait_for(
-                _inspect_logs(dial, follower, asked), limits.STATUS_TIMEOUT_SECONDS
+                _fetch_follower_log_statuses(dial, follower, asked), limits.ACTOR_STATUS_TIMEOUT_SECONDS
             ):
                 holder_sets[found.database][follower] = found
 
@@ -181,7 +186,7 @@ async def find_followers_holding_logs(
     return {database: _members_according_to_newest_log(found) for database, found in holder_sets.items()}
 
 
-def _is_member(members: Members, follower: str) -> bool:
+def _is_follower_current_member(members: Members, follower: str) -> bool:
     return any(one.follower == follower for one in members.current)
 
 
@@ -192,7 +197,9 @@ def _members_according_to_newest_log(found: Mapping[str, m.LogStatus]) -> set[st
     return {name for name, one in found.items() if Member(name, one.incarnation) in newest.all_members}
 
 
-async def _inspect_logs(dial: DialFollower, follower: str, databases: Sequence[str]) -> list[m.LogStatus]:
+async def _fetch_follower_log_statuses(
+    dial: ConnectToFollower, follower: str, databases: Sequence[str]
+) -> list[m.LogStatus]:
     connection = await dial(follower)
     try:
         calls = (connection.call(m.InspectLog(one), limits.ACTOR_CALL_TIMEOUT_SECONDS) for one in databases)

@@ -9,7 +9,10 @@ from collections.abc import Callable, Coroutine, Sequence
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.lifecycle.removal import FollowerDataRemover
-from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, with_replica_regions
+from raylite.actors.registry.placement.reconciler import (
+    DatabaseActorReconciler,
+    entry_with_added_replica_regions,
+)
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error
@@ -31,7 +34,7 @@ class PeriodicChecks:
         spawn: Callable[[Coroutine[object, object, None]], asyncio.Task[None]],
     ) -> None:
         self._databases, self._reconciler, self._node_surveyor = databases, reconciler, surveyor
-        self._route_publisher, self._follower_data_remover, self._spawn = route_publisher, removal, spawn
+        self._route_publisher, self._follower_data_remover, self._spawn_task = route_publisher, removal, spawn
         self._is_catalogue_open = False
         self._node_check_wakeup, self._data_removal_wakeup = asyncio.Event(), asyncio.Event()
 
@@ -46,7 +49,7 @@ class PeriodicChecks:
 
     def on_database_deleted(self) -> None:
         """Schedule the removal of deleted databases from the followers, because a database may have been deleted."""
-        self._follower_data_remover.has_pending_tombstones = True
+        self._follower_data_remover.may_have_databases_to_drop = True
         self._data_removal_wakeup.set()
 
     async def run_node_checks(self) -> None:
@@ -68,12 +71,12 @@ class PeriodicChecks:
 
         while True:
             self._node_check_wakeup.clear()
-            await self._node_surveyor.check_nodes()
+            await self._node_surveyor.check_nodes_and_start_followers()
             if self._is_catalogue_open:
                 if checking is None or checking.done():
-                    checking = self._spawn(self._route_publisher.check_routing_actor())
+                    checking = self._spawn_task(self._route_publisher.check_routing_actor())
                 if extending is None or extending.done():
-                    extending = self._spawn(extend())
+                    extending = self._spawn_task(extend())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS):
                     await self._node_check_wakeup.wait()
@@ -81,21 +84,19 @@ class PeriodicChecks:
     async def _add_replica_regions(self, regions: Sequence[str]) -> None:
         await self._databases.catalogue.add_replica_regions(regions)
         for seen in [*self._databases.awake_databases.entries_by_name.values()]:
-            if with_replica_regions(seen, regions).replica_regions != seen.replica_regions:
+            if entry_with_added_replica_regions(seen, regions).replica_regions != seen.replica_regions:
                 with contextlib.suppress(DatabaseNotFound):
-                    async with self._databases.lock_entry(seen) as entry:
-                        await self._databases.commit_entry(with_replica_regions(entry, regions))
+                    async with self._databases.lock_and_get_current_entry(seen) as entry:
+                        await self._databases.commit_entry(entry_with_added_replica_regions(entry, regions))
                     self._reconciler.schedule_reconcile(entry.name)
 
     async def run_follower_data_removal(self, clock_us: Callable[[], int]) -> None:
         """Have the followers drop deleted databases, until cancelled."""
         while True:
             self._data_removal_wakeup.clear()
-            if self._follower_data_remover.has_pending_tombstones:
+            if self._follower_data_remover.may_have_databases_to_drop:
                 with contextlib.suppress(Error):
-                    present = {
-                        site.follower for site in await self._node_surveyor.follower_sites_on_live_nodes()
-                    }
+                    present = {site.follower for site in await self._node_surveyor.followers_on_live_nodes()}
                     await self._follower_data_remover.run(present, clock_us())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS):

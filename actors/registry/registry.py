@@ -40,7 +40,7 @@ from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.versions import MessageVersionCounter
-from raylite.actors.registry.repair.audit import FollowerLogAudit, followers_of
+from raylite.actors.registry.repair.audit import FollowerLogAudit, member_follower_names
 from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reports import FailureReportHandler
 from raylite.actors.registry.supervision.liveness import FailureDetector
@@ -49,7 +49,7 @@ from raylite.actors.service.metrics import Metric
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage, DatabaseState, Fork
-from raylite.policies.config import extra_takeover_seconds
+from raylite.policies.config import lease_seconds_above_default
 from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
@@ -110,20 +110,22 @@ class Registry:
         rebuilt: RecoveryPoint | None = None,
     ) -> None:
         self.primary = primary = CataloguePrimary(
-            config, settings, environment, self, self._open_catalogue, self._collect_problems
+            config, settings, environment, self, self._open_catalogue, self._collect_status_problems
         )
         self._catalogue_database_id, self._settings, self._cluster = config.database_id, settings, cluster
         self._was_catalogue_never_rebuilt, spawn = rebuilt is None, primary.spawn
         self._catalogue = catalogue = Catalogue(self._catalogue_database_id, primary.execute)
         self._token_store = TokenStore(catalogue.run)
         self._message_version_counter = MessageVersionCounter()
-        self._databases = databases = DatabaseEntryStore(catalogue, self._on_write_in_doubt)
+        self._database_entry_store = databases = DatabaseEntryStore(
+            catalogue, self._on_catalogue_write_in_doubt
+        )
         self._awake_databases = databases.awake_databases
 
         self._node_surveyor = surveyor = NodeSurveyor(cluster, sites, settings.virtual)
         # A takeover waits out the previous primary's lease. Allow time for a second attempt.
-        open_seconds = limits.ACTOR_START_TIMEOUT_SECONDS + 2 * extra_takeover_seconds(settings.config)
-        detector = FailureDetector(cluster, lambda: surveyor.follower_sites, open_seconds)
+        open_seconds = limits.ACTOR_START_TIMEOUT_SECONDS + 2 * lease_seconds_above_default(settings.config)
+        detector = FailureDetector(cluster, lambda: surveyor.follower_locations, open_seconds)
         self._route_publisher = RoutePublisher(
             self._awake_databases, cluster, self._message_version_counter, detector
         )
@@ -144,9 +146,9 @@ class Registry:
             settings,
             spawn,
             self._on_host_report,
-            self._unclosable_guests,
+            self._hosted_actors_failing_to_close,
         )
-        self._reconciler = reconciler = DatabaseActorReconciler(
+        self._actor_reconciler = reconciler = DatabaseActorReconciler(
             databases,
             cluster,
             hosts,
@@ -159,7 +161,7 @@ class Registry:
         )
 
         self._database_waker = DatabaseWaker(databases, reconciler, spawn)
-        self._follower_audit = FollowerLogAudit(
+        self._follower_log_audit = FollowerLogAudit(
             catalogue.list_page,
             self._followers_on_live_nodes,
             followers.send_request,
@@ -172,7 +174,7 @@ class Registry:
             cluster,
             settings.hibernate_seconds,
             spawn,
-            self._follower_audit.record_database_follower_set,
+            self._follower_log_audit.record_database_follower_set,
         )
         self._membership_repair = MembershipRepair(
             databases, cluster, bootstrapper, self._database_waker, self._hibernator, spawn
@@ -184,9 +186,9 @@ class Registry:
         supervision = ActorSupervisor(
             cluster,
             primary_config,
-            followers.inspect_log,
+            followers.fetch_log_status,
             detector,
-            databases.lock_entry,
+            databases.lock_and_get_current_entry,
             bootstrapper.bootstrap,
             config=settings.config,
         )
@@ -206,13 +208,13 @@ class Registry:
             primary.time_us,
             is_foreign=primary.has_conflicting_archive,
         )
-        self._overview_builder = ClusterOverviewBuilder(
-            databases, surveyor, followers, self._follower_audit, primary.dial
+        self._cluster_overview_builder = ClusterOverviewBuilder(
+            databases, surveyor, followers, self._follower_log_audit, primary.dial
         )
 
         self._is_catalogue_open, self._catalogue_open_attempted = False, asyncio.Event()
         self._catalogue_open_error: StorageFull | UnsupportedVersion | None = None
-        self._undelete_lock, self._recovery_lock = asyncio.Lock(), asyncio.Lock()
+        self._undelete_lock, self._database_rebuild_lock = asyncio.Lock(), asyncio.Lock()
         self._periodic_checks = PeriodicChecks(
             databases, reconciler, surveyor, self._route_publisher, self._follower_data_remover, spawn
         )
@@ -223,7 +225,7 @@ class Registry:
             DrainingFollowerReplacer(
                 primary, databases, surveyor, self._database_waker, self._hibernator, cluster
             ),
-            self._follower_audit,
+            self._follower_log_audit,
             cluster,
             settings,
             self._periodic_checks.request_node_check,
@@ -258,7 +260,7 @@ class Registry:
     async def _wait_until_catalogue_open(self) -> None:
         try:
             async with asyncio.timeout(
-                CATALOGUE_OPEN_TIMEOUT_SECONDS + extra_takeover_seconds(self._settings.config)
+                CATALOGUE_OPEN_TIMEOUT_SECONDS + lease_seconds_above_default(self._settings.config)
             ):
                 await self._catalogue_open_attempted.wait()
         except TimeoutError:
@@ -279,7 +281,7 @@ class Registry:
             try:
                 await self._catalogue.migrate()
                 await self._database_rebuilder.run()
-                await self._databases.load_awake_databases()
+                await self._database_entry_store.load_awake_databases()
                 break
             except NoQuorum:  # followers have gone since the takeover
                 await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
@@ -291,7 +293,7 @@ class Registry:
                 self._catalogue_open_attempted.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._message_version_counter.epoch = self.primary.epoch
-        await self._reconciler.adopt_running_actors()
+        await self._actor_reconciler.adopt_running_actors()
         self._is_catalogue_open, self._catalogue_open_error = True, None
         self._catalogue_open_attempted.set()
         self._periodic_checks.on_catalogue_open()
@@ -300,43 +302,43 @@ class Registry:
             self._placement_balancer.run(),
             self._periodic_checks.run_follower_data_removal(self.primary.time_us),
             self._cold_storage_remover.run(),
-            self._follower_audit.run(),
+            self._follower_log_audit.run(),
             self._drain_coordinator.run(),
         ):
             self.primary.spawn(task)
 
-    def _collect_problems(self) -> tuple[str, ...]:
+    def _collect_status_problems(self) -> tuple[str, ...]:
         error = self._catalogue_open_error
         unopened = f"cannot open the catalogue: {error.summary}. {error.advice}" if error else ""
         own = (
             unopened,
             self._database_rebuilder.last_error_message,
             self._cold_storage_remover.last_error_message,
-            self._overview_builder.incomplete_audit_warning,
+            self._cluster_overview_builder.provisional_tolerance_warning,
         )
-        return (*filter(None, own), *self._node_surveyor.problems, *self._reconciler.problems)
+        return (*filter(None, own), *self._node_surveyor.problems, *self._actor_reconciler.problems)
 
-    def _on_write_in_doubt(self, name: str) -> None:
-        self._reconciler.schedule_reconcile(name)
+    def _on_catalogue_write_in_doubt(self, name: str) -> None:
+        self._actor_reconciler.schedule_reconcile(name)
         self._placement_balancer.schedule_placement_check(name)
 
     def _on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
         self._placement_balancer.on_host_report(host, report)
         self._hibernator.on_host_report(host.name, report)
 
-    def _unclosable_guests(self, host: str) -> tuple[str, ...]:
-        return self._hibernator.unclosable_guests(host)
+    def _hosted_actors_failing_to_close(self, host: str) -> tuple[str, ...]:
+        return self._hibernator.actors_that_failed_to_close(host)
 
     async def _repair_membership(self, entry: DatabaseEntry, gone: str) -> None:
         await self._membership_repair.repair(entry, gone)
 
     async def _max_concurrent_repairs(self) -> int:
-        return limits.MAX_WAKES_FOR_REPAIR_PER_NODE * max(
+        return limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE * max(
             1, len(await self._node_surveyor.nodes_eligible_for_actors(cached=True))
         )
 
     async def _followers_on_live_nodes(self) -> set[str]:
-        return {site.follower for site in await self._node_surveyor.follower_sites_on_live_nodes()}
+        return {site.follower for site in await self._node_surveyor.followers_on_live_nodes()}
 
     # Reading the catalogue
 
@@ -346,11 +348,11 @@ class Registry:
         entry = await self._catalogue.get_by_id_or_name(name)
         if entry.members is not None:
             return entry
-        async with self._databases.lock_entry(entry) as entry:
+        async with self._database_entry_store.lock_and_get_current_entry(entry) as entry:
             if entry.state is not DatabaseState.RECOVERING:
-                return await self._reconciler.ensure_log_bootstrapped(entry)
-            await self._reconciler.reconcile(entry.name)
-            return await self._databases.get(entry.name)
+                return await self._actor_reconciler.ensure_log_bootstrapped(entry)
+            await self._actor_reconciler.reconcile(entry.name)
+            return await self._database_entry_store.get(entry.name)
 
     async def databases(self) -> list[DatabaseEntry]:
         """Return all databases, sorted by name. Use `page` if there may be many."""
@@ -390,13 +392,13 @@ class Registry:
                 await self._wait_until_catalogue_open()
             except Unreachable:  # the caller wants to know which actors are down
                 has_quorum = False
-        overview = await self._overview_builder.build(
+        overview = await self._cluster_overview_builder.build(
             self._catalogue_database_id,
             self.primary.members,
             self._host_pool.host_names,
             has_quorum=has_quorum,
         )
-        return self._drain_coordinator.add_to_overview(overview)
+        return self._drain_coordinator.add_drains_to_overview(overview)
 
     # Changing databases
 
@@ -447,18 +449,18 @@ class Registry:
             database_id or token_hex(16), name, None, region, replicas, replication, wall_us(), fork,
             is_hibernating=True, placement=mode.value, state=DatabaseState.CREATING,
         )  # fmt: skip
-        async with self._databases.lock_name(name):
+        async with self._database_entry_store.lock_database_name(name):
             if await self._catalogue.find_by_name(name):  # before followers create logs for it
                 raise DatabaseExists(name)
             try:
                 entry = msgspec.structs.replace(
-                    entry, members=await self._log_bootstrapper.choose_and_join_followers(entry)
+                    entry, members=await self._log_bootstrapper.create_initial_membership(entry)
                 )
             except Unreachable:
                 await self._catalogue.insert(entry, former)
                 raise
             await self._catalogue.insert(entry, former)
-            self._follower_audit.record_database_follower_set(entry.members)
+            self._follower_log_audit.record_database_follower_set(entry.members)
             await self._log_bootstrapper.bootstrap(entry)
         if fork is not None:
             with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
@@ -507,13 +509,15 @@ class Registry:
         replicas = ReplicationSetting.parse(replication).wanted_replica_regions(
             await self._node_surveyor.regions()
         )
-        async with self._databases.lock_name(name):
-            entry = await self._databases.get(name, database_id)
+        async with self._database_entry_store.lock_database_name(name):
+            entry = await self._database_entry_store.get(name, database_id)
             changed = msgspec.structs.replace(entry, replication=replication, replica_regions=replicas)
-            await self._databases.commit_entry(changed.with_hosts(entry.hosts_by_actor))
+            await self._database_entry_store.commit_entry(
+                changed.with_host_actor_assignments(entry.hosts_by_actor)
+            )
             with contextlib.suppress(Error):  # it goes on in the background
-                await self._reconciler.reconcile(name)
-            entry = await self._databases.get(name)
+                await self._actor_reconciler.reconcile(name)
+            entry = await self._database_entry_store.get(name)
         await self._route_publisher.flush()
         return entry
 
@@ -527,9 +531,11 @@ class Registry:
         """
         mode = PlacementMode.parse(placement)
         await self.ready()
-        async with self._databases.lock_name(name):
-            entry = await self._databases.get(name, database_id)
-            entry = await self._databases.commit_entry(msgspec.structs.replace(entry, placement=mode.value))
+        async with self._database_entry_store.lock_database_name(name):
+            entry = await self._database_entry_store.get(name, database_id)
+            entry = await self._database_entry_store.commit_entry(
+                msgspec.structs.replace(entry, placement=mode.value)
+            )
         self._placement_balancer.schedule_placement_check(name)
         return entry
 
@@ -539,10 +545,14 @@ class Registry:
         Do nothing if the database has no on-demand replica in that region.
         """
         await self.ready()
-        if (entry := self._databases.find_active(name)) and region in entry.on_demand_regions:
-            async with self._databases.lock_name(name):
-                if (entry := self._databases.find_active(name)) and region in entry.on_demand_regions:
-                    await self._reconciler.open_replica(entry, region)
+        if (
+            entry := self._database_entry_store.find_active_database(name)
+        ) and region in entry.on_demand_regions:
+            async with self._database_entry_store.lock_database_name(name):
+                if (
+                    entry := self._database_entry_store.find_active_database(name)
+                ) and region in entry.on_demand_regions:
+                    await self._actor_reconciler.start_hosted_replica(entry, region)
 
     async def delete(self, name: str, database_id: str = "") -> None:
         """Delete a database. First upload its acknowledged writes, provided that cold storage responds in time.
@@ -569,7 +579,7 @@ class Registry:
         """
         await self.ready()
         async with self._undelete_lock:
-            former = await self._catalogue.find_last_deleted(name)
+            former = await self._catalogue.find_last_deleted_database(name)
             if former is None:
                 entry = await self.lookup(name)
                 if new_name not in ("", entry.name):
@@ -597,16 +607,18 @@ class Registry:
             NotAllowed: A quorum holds the database, or may hold it.
         """
         await self.ready()
-        async with self._recovery_lock:  # one recovery would drop what another has rescued
+        async with self._database_rebuild_lock:  # one recovery would drop what another has rescued
             seen, present = await self._catalogue.get_by_name(name), await self._followers_on_live_nodes()
             rebuilt = await self._database_rebuilder.choose_recovery_point(seen, present, gone)
-            async with self._databases.lock_entry(seen) as entry:
+            async with self._database_entry_store.lock_and_get_current_entry(seen) as entry:
                 # A database that was being created may have looked lost, so check again under its lock.
                 await self._database_rebuilder.inspect_surviving_logs(entry, present, gone)
-                await self._databases.record_rebuild(entry, rebuilt)
+                await self._database_entry_store.record_database_rebuild(entry, rebuilt)
                 with contextlib.suppress(Error):  # it goes on in the background
-                    await self._reconciler.reconcile(name)
-                    await self._reconciler.ensure_log_bootstrapped(await self._databases.get(name))
+                    await self._actor_reconciler.reconcile(name)
+                    await self._actor_reconciler.ensure_log_bootstrapped(
+                        await self._database_entry_store.get(name)
+                    )
         return RebuiltDatabase(name, seen.database_id, rebuilt)
 
     async def recovered(self) -> RecoveryReport:
@@ -700,13 +712,15 @@ class Registry:
         if database_id == self._catalogue_database_id:
             await self._cluster.store_registry_members(members)
         else:
-            await self._databases.record_members(database_id, members)
-            self._follower_audit.record_database_follower_set(members)
+            await self._database_entry_store.record_members(database_id, members)
+            self._follower_log_audit.record_database_follower_set(members)
 
     async def members_of(self, database_id: str) -> Members | None:
         """Return a database's recorded members, or None. For the catalogue's database, return every follower."""
         if database_id == self._catalogue_database_id:
-            return Members(tuple(Member(site.follower, "") for site in self._node_surveyor.follower_sites))
+            return Members(
+                tuple(Member(site.follower, "") for site in self._node_surveyor.follower_locations)
+            )
         await self.ready()
         entry = await self._find_database(database_id)
         return entry.members if entry else None
@@ -722,10 +736,10 @@ class Registry:
             entry = await self._find_database(database_id)
             if entry is None:  # it is deleted, unless a rebuilt catalogue has lost it
                 return self._was_catalogue_never_rebuilt
-            if entry.is_hibernating and follower in followers_of(
+            if entry.is_hibernating and follower in member_follower_names(
                 entry.members
             ):  # it missed the last compaction
-                self._follower_audit.uncompacted_database_ids.add(database_id)
+                self._follower_log_audit.database_ids_needing_compaction.add(database_id)
             return await self._membership_repair.is_former_member(follower, entry)
 
         found = await asyncio.gather(*map(is_former, database_ids), return_exceptions=True)
@@ -741,9 +755,11 @@ class Registry:
 
         See `policies.placement.followers.followers_sharing_nodes`.
         """
-        known = {REGISTRY_DATABASE: (followers_of(self.primary.members), self.primary.region)}
-        known |= {one.name: (followers_of(one.members), one.region) for one in await self.databases()}
-        present, regions = await self._node_surveyor.follower_sites_on_live_nodes(), self._settings.regions
+        known = {REGISTRY_DATABASE: (member_follower_names(self.primary.members), self.primary.region)}
+        known |= {
+            one.name: (member_follower_names(one.members), one.region) for one in await self.databases()
+        }
+        present, regions = await self._node_surveyor.followers_on_live_nodes(), self._settings.regions
 
         def find() -> dict[str, tuple[str, ...]]:
             found = (

@@ -17,15 +17,15 @@ from typing import Final
 from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry, open_archive
 from raylite.actors.core import replica as core
 from raylite.actors.core.replica import PublishToReaders
-from raylite.actors.features.extensions import READER_EXTENSIONS
+from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import ReadOutcomeHandler, ReadPool, WriterChangeCounters
-from raylite.actors.scheduler.workers import DatabaseWorkers, JobQueue
+from raylite.actors.scheduler.workers import DatabaseWorkers, SerialJobQueue
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_database_file
+from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_file_integrity_and_digest
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies import limits
@@ -67,8 +67,8 @@ class ReplicaDatabase:
         self.disk_full_error: StorageFull | None = None
         self.is_closing = False
         self._database_id, self._database_name, self._settings = database_id, database, settings
-        self._write_job_queue = JobQueue(workers)
-        self._integrity_check_queue = JobQueue(workers)
+        self._write_job_queue = SerialJobQueue(workers)
+        self._integrity_check_queue = SerialJobQueue(workers)
         self._directory: DatabaseDirectory | None = None
         self._file: ReplicaFile | None = None
         self._change_applier: FileChangeApplier | None = None
@@ -120,7 +120,7 @@ class ReplicaDatabase:
 
         If the disk is full, wait for free space.
         """
-        directory = self._directory = await DatabaseDirectory.lock_or_create_substitute_async(
+        directory = self._directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
             root, self._settings.config.lease_seconds
         )
         file = self._file = await self._open_file(directory, check)
@@ -134,7 +134,7 @@ class ReplicaDatabase:
             self,
             self._read_result_handler,
             on_primary=False,
-            extensions=READER_EXTENSIONS,
+            extensions=READ_CONNECTION_EXTENSIONS,
         )
         return file.stored_file_metadata.applied_position
 
@@ -164,7 +164,7 @@ class ReplicaDatabase:
         The primary's stream supplies the rest. Cold storage that is unreachable, denied or corrupt is
         therefore ignored here. The stream reports a problem if the followers lack those entries too.
         """
-        generation = DatabaseFileGeneration.create_from_previous(directory, self._database_id)
+        generation = DatabaseFileGeneration.take_over_previous_file(directory, self._database_id)
         settings, before = self._settings, generation.applied_position
         if settings.cold:
             try:
@@ -173,7 +173,7 @@ class ReplicaDatabase:
             except StorageFull:
                 raise
             except Error:
-                generation = DatabaseFileGeneration.create_from_previous(directory, self._database_id)
+                generation = DatabaseFileGeneration.take_over_previous_file(directory, self._database_id)
         return generation, generation.applied_position != before
 
     def _rebuild_file_at_position(
@@ -195,10 +195,10 @@ class ReplicaDatabase:
             return DatabaseFileGeneration.create_empty(directory, self._database_id, reason)
 
     @property
-    def spool_directory(self) -> Path:
+    def temp_file_directory(self) -> Path:
         """The directory for the replica's temporary files, such as exports."""
         assert self._directory is not None, "it is claimed first"
-        return self._directory.spool_folder
+        return self._directory.temp_file_folder
 
     @property
     def directory(self) -> Path:
@@ -230,10 +230,10 @@ class ReplicaDatabase:
         assert self._read_pool is not None, "an entry is shown only once the copy is open"
         return self._read_pool
 
-    def wait_for_position_seen_by_reads(self, _deadline: float) -> Bookmark:
+    def wait_for_max_visible_position(self, _deadline: float) -> Bookmark:
         """Return a log position at or after the newest entry that a finished read can have seen.
 
-        The position rises before an entry becomes visible. See `read_pool.ReadSource`.
+        The position rises before an entry becomes visible. See `read_pool.DatabaseStateProvider`.
         """
         assert self._file is not None, "the file is opened before the read pool"
         return self._file.max_visible_position
@@ -241,18 +241,18 @@ class ReplicaDatabase:
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return zeros for SQLite's change counters and last rowid, because a replica forwards queries that use them.
 
-        See `read_pool.ReadSource`.
+        See `read_pool.DatabaseStateProvider`.
         """
         return 0, 0, 0
 
     def is_committing(self) -> bool:
-        """Return False, because a replica has no commits of its own. See `read_pool.ReadSource`."""
+        """Return False, because a replica has no commits of its own. See `read_pool.DatabaseStateProvider`."""
         return False
 
     def needs_wal_restart(self) -> bool:
         """Return False: reads never pause for a WAL restart, because a replica's checkpoint waits for its readers.
 
-        See `read_pool.ReadSource`.
+        See `read_pool.DatabaseStateProvider`.
         """
         return False
 
@@ -265,12 +265,12 @@ class ReplicaDatabase:
         """
         workers = self._workers
         may_run_inline = workers.resources.allows_sql_on_event_loop or (
-            workers.may_block_loop and _can_apply_on_event_loop(changes)
+            workers.may_block_event_loop and _can_apply_on_event_loop(changes)
         )
         if self._write_job_queue or not may_run_inline:
-            return self._write_job_queue.run(partial(self._require_change_applier.apply, changes))
+            return self._write_job_queue.run(partial(self._initialized_change_applier.apply, changes))
         began = boottime()
-        self._require_change_applier.apply(changes)
+        self._initialized_change_applier.apply(changes)
         workers.add_loop_blocked_time(boottime() - began)
         return None
 
@@ -279,11 +279,11 @@ class ReplicaDatabase:
 
         Raises `Corrupt` if the database file is unusable.
         """
-        return await self._write_job_queue.run(self._require_change_applier.discard_unpublished_entries)
+        return await self._write_job_queue.run(self._initialized_change_applier.discard_unpublished_entries)
 
     def resume_after_disk_full(self) -> None:
         """Accept log changes again after a full disk. They must follow the newest entry that readers see."""
-        self._require_change_applier.resume_after_disk_full()
+        self._initialized_change_applier.resume_after_disk_full()
         self.disk_full_error = None
 
     @property
@@ -322,9 +322,11 @@ class ReplicaDatabase:
 
         def check() -> DatabaseFileCheck:
             with contextlib.closing(
-                Engine.open_replica_reader(str(file.database_path), self._settings.config, READER_EXTENSIONS)
+                Engine.open_replica_reader(
+                    str(file.database_path), self._settings.config, READ_CONNECTION_EXTENSIONS
+                )
             ) as engine:
-                return check_database_file(engine, actor, region, file.max_visible_position)
+                return check_file_integrity_and_digest(engine, actor, region, file.max_visible_position)
 
         return await self._integrity_check_queue.run(check)
 
@@ -348,7 +350,7 @@ class ReplicaDatabase:
             self._directory.unlock()
 
     @property
-    def _require_change_applier(self) -> FileChangeApplier:
+    def _initialized_change_applier(self) -> FileChangeApplier:
         assert self._change_applier is not None, "the stream begins once the file is open"
         return self._change_applier
 
@@ -415,13 +417,13 @@ class VisibleLogPositionTracker:
 
     Attributes:
         lag_ms: The time from that entry's commit until it became visible, if known.
-        on_advance: Called after each entry becomes visible.
+        on_position_advanced: Called after each entry becomes visible.
     """
 
     def __init__(self, position: Bookmark) -> None:
         self.position = position
         self.lag_ms: float | None = None
-        self.on_advance: Callable[[], None] | None = None
+        self.on_position_advanced: Callable[[], None] | None = None
         self._lag_measured_at = 0.0
         self._next_advance_future: asyncio.Future[None] | None = None
 
@@ -438,8 +440,8 @@ class VisibleLogPositionTracker:
         if self._next_advance_future is not None:
             self._next_advance_future.set_result(None)
             self._next_advance_future = None
-        if self.on_advance is not None:
-            self.on_advance()
+        if self.on_position_advanced is not None:
+            self.on_position_advanced()
         if publish.commit_time_us:
             self.lag_ms = max(0, wall_us() - publish.commit_time_us) / 1000
             self._lag_measured_at = boottime()

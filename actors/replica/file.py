@@ -36,12 +36,12 @@ from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMeta
 from raylite.actors.storage.files import (
     RealWalFileOperations,
     WalFileOperations,
-    as_storage_full,
     is_disk_full,
+    to_storage_full_if_no_space,
     translate_disk_full,
 )
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, write_frame_page
+from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, write_page_into_frame_buffer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, StorageFull
@@ -55,7 +55,7 @@ class UnpublishedLogChunk(msgspec.Struct, frozen=True):
     position: Bookmark
     is_last_in_entry: bool
     database_page_count: int
-    wal_end: WalPosition
+    wal_end_position: WalPosition
     appended_frames: AppendedFrames | None
 
 
@@ -94,11 +94,11 @@ class ReplicaFile:
         self.min_consistent_position = generation.replay_target_position
         self._pending_chunks: list[UnpublishedLogChunk] = []
         self._committed_unpublished_chunk_count = 0
-        self._wal_bytes_for_next_checkpoint = limits.WAL_CHECKPOINT_BYTES
+        self._checkpoint_threshold_wal_bytes = limits.WAL_CHECKPOINT_BYTES
         self._wal_bytes_when_checkpoint_blocked: int | None = None
-        self._failure_reason = ""
+        self._unusable_reason = ""
         self._is_catching_up = catches_up
-        self._catch_up_target: Bookmark | None = None
+        self._catch_up_target_position: Bookmark | None = None
         medium = medium or RealWalFileOperations()
         self._position_file_writer = PositionFileWriter(generation.folder_path, medium)
         self._write_lock_guard = WriteLockGuard(self.database_path)
@@ -122,7 +122,7 @@ class ReplicaFile:
 
         The database starts empty if the directory has no valid `DatabaseFileMetadata`.
         """
-        return cls(DatabaseFileGeneration.create_from_previous(directory, database_id))
+        return cls(DatabaseFileGeneration.take_over_previous_file(directory, database_id))
 
     @property
     def stored_file_metadata(self) -> DatabaseFileMetadata:
@@ -144,7 +144,7 @@ class ReplicaFile:
 
         It is the position at the start of the replication stream.
         """
-        self._catch_up_target = position
+        self._catch_up_target_position = position
 
     @property
     def last_appended_position(self) -> Bookmark:
@@ -186,7 +186,7 @@ class ReplicaFile:
         self._committed_unpublished_chunk_count = count
         if self._reaches_min_consistent_position(count):
             self._make_chunks_visible(count)
-            target = self._catch_up_target
+            target = self._catch_up_target_position
             if self._is_catching_up and target is not None:
                 self._is_catching_up = (position.epoch, position.sequence) < (target.epoch, target.sequence)
             if not self._is_catching_up:
@@ -200,7 +200,7 @@ class ReplicaFile:
             raise self._mark_corrupt(f"cannot roll back to {position}, because later entries are committed")
         if count < len(self._pending_chunks):
             self._wal_appender.truncate(
-                self._pending_chunks[count - 1].wal_end if count else self._wal_appender.published
+                self._pending_chunks[count - 1].wal_end_position if count else self._wal_appender.published
             )
             del self._pending_chunks[count:]
 
@@ -234,7 +234,7 @@ class ReplicaFile:
                     self._spool_pending_chunks_to_temp_file(saved)
                     self._write_lock_guard.restart_wal()
             finally:
-                self._failure_reason = (
+                self._unusable_reason = (
                     ""
                     if self._write_lock_guard.holds_lock
                     else "another SQLite connection took the write lock"
@@ -243,13 +243,13 @@ class ReplicaFile:
 
     def checkpoint_if_due(self) -> None:
         """Checkpoint if the WAL has grown enough since the last checkpoint or blocked attempt."""
-        if self.wal_bytes >= self._wal_bytes_for_next_checkpoint:
+        if self.wal_bytes >= self._checkpoint_threshold_wal_bytes:
             done = self.checkpoint()
             if done or self._wal_bytes_when_checkpoint_blocked is None:
                 self._wal_bytes_when_checkpoint_blocked = (
                     None if done or not self.is_consistent else self.wal_bytes
                 )
-            self._wal_bytes_for_next_checkpoint = (
+            self._checkpoint_threshold_wal_bytes = (
                 limits.WAL_CHECKPOINT_BYTES
                 if done
                 else self.wal_bytes + _WAL_GROWTH_BEFORE_CHECKPOINT_RETRY_BYTES
@@ -274,7 +274,7 @@ class ReplicaFile:
 
         Close all readers in this process first, because closing this descriptor of `-shm` drops their locks.
         """
-        self._failure_reason = self._failure_reason or "the file is closed"
+        self._unusable_reason = self._unusable_reason or "the file is closed"
         self._write_lock_guard.close()
         self._wal_appender.close()
         self._wal_index.close()
@@ -306,7 +306,9 @@ class ReplicaFile:
         frames = bytearray(count * FRAME_BYTES)
         for index, (number, content) in enumerate(zip(pages.page_numbers, pages.contents, strict=True)):
             commits = header.is_last_in_entry and index == count - 1
-            write_frame_page(frames, index, number, header.database_page_count if commits else 0, content)
+            write_page_into_frame_buffer(
+                frames, index, number, header.database_page_count if commits else 0, content
+            )
         return frames
 
     # Publishing
@@ -350,7 +352,7 @@ class ReplicaFile:
                 self._wal_appender.write_deferred_frame_header(pending.appended_frames)
         commits = [pending for pending in visible if pending.appended_frames and pending.is_last_in_entry]
         if commits:
-            self._wal_appender.publish_frames(commits[-1].wal_end, commits[-1].database_page_count)
+            self._wal_appender.publish_frames(commits[-1].wal_end_position, commits[-1].database_page_count)
         self.published_position, self.min_consistent_position, self._committed_unpublished_chunk_count = (
             self.max_visible_position,
             None,
@@ -395,16 +397,18 @@ class ReplicaFile:
             written = self._wal_appender.append(
                 bytearray(saved.read(size)), starts_entry=bool(written.deferred_first_frame_header)
             )
-        return msgspec.structs.replace(pending, wal_end=self._wal_appender.end, appended_frames=written)
+        return msgspec.structs.replace(
+            pending, wal_end_position=self._wal_appender.end, appended_frames=written
+        )
 
     # Errors
 
     def _check_usable(self) -> None:
-        if self._failure_reason:
-            raise Corrupt("a replica's database file", str(self.database_path), self._failure_reason)
+        if self._unusable_reason:
+            raise Corrupt("a replica's database file", str(self.database_path), self._unusable_reason)
 
     def _mark_corrupt(self, reason: str) -> Corrupt:
-        self._failure_reason = reason
+        self._unusable_reason = reason
         return Corrupt("a replica's database file", str(self.database_path), reason)
 
 
@@ -489,7 +493,7 @@ def translate_sqlite_errors(database: Path, connection: Connection | None = None
     try:
         yield
     except OSError as error:
-        raise as_storage_full(error, str(database)) from error
+        raise to_storage_full_if_no_space(error, str(database)) from error
     except apsw.Error as error:
         os_error = OSError(connection.system_errno if connection else 0, str(error))
         if isinstance(error, apsw.FullError) or (isinstance(error, apsw.IOError) and is_disk_full(os_error)):

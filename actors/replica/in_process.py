@@ -17,7 +17,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.features.extensions import READER_EXTENSIONS
+from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.read_counter import ReadCounter
@@ -28,7 +28,7 @@ from raylite.actors.storage.directory import (
     REPLICA_POSITION_FILE_NAME,
     list_generation_folders,
 )
-from raylite.actors.storage.files import WalFileOperations, as_storage_full
+from raylite.actors.storage.files import WalFileOperations, to_storage_full_if_no_space
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -75,18 +75,18 @@ class PositionFileWriter:
         try:
             path.write_bytes(bytes(_BOOT_ID_OFFSET) + current_boot_id())
         except OSError as error:
-            raise as_storage_full(error, str(path)) from error
+            raise to_storage_full_if_no_space(error, str(path)) from error
         with path.open("r+b") as file:
             self._mmap = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES)
-        self._mmap_view, self._wal_io = memoryview(self._mmap), medium
+        self._mmap_view, self._file_operations = memoryview(self._mmap), medium
 
     def set_max_visible_position(self, position: Bookmark) -> None:
         """Write the upper bound of the log position that readers can see from now on."""
-        self._write_position(_MAX_VISIBLE_POSITION_OFFSET, position)
+        self._write_log_position(_MAX_VISIBLE_POSITION_OFFSET, position)
 
     def set_visible_position(self, position: Bookmark) -> None:
         """Write the log position up to which every new reader is certain to see all entries."""
-        self._write_position(_VISIBLE_POSITION_OFFSET, position)
+        self._write_log_position(_VISIBLE_POSITION_OFFSET, position)
 
     def write_heartbeat(self) -> None:
         """Record that the replica is alive.
@@ -100,12 +100,12 @@ class PositionFileWriter:
         self._mmap_view.release()
         self._mmap.close()
 
-    def _write_position(self, at: int, position: Bookmark) -> None:
+    def _write_log_position(self, at: int, position: Bookmark) -> None:
         packed = position.pack()
-        self._wal_io.copy_to_mapped_memory(self._mmap_view, at + PACKED_BOOKMARK_BYTES, packed)
-        self._wal_io.memory_barrier()
-        self._wal_io.copy_to_mapped_memory(self._mmap_view, at, packed)
-        self._wal_io.memory_barrier()
+        self._file_operations.copy_to_mapped_memory(self._mmap_view, at + PACKED_BOOKMARK_BYTES, packed)
+        self._file_operations.memory_barrier()
+        self._file_operations.copy_to_mapped_memory(self._mmap_view, at, packed)
+        self._file_operations.memory_barrier()
 
 
 class InProcessReplica:
@@ -121,7 +121,7 @@ class InProcessReplica:
 
         Raises OSError or ValueError if the file is missing or unusable.
         """
-        self._folder, self._creator_pid, self._config = folder, os.getpid(), config
+        self._database_folder, self._creator_pid, self._config = folder, os.getpid(), config
         with (folder / REPLICA_POSITION_FILE_NAME).open("rb") as file:
             self._position_file_mmap = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES, access=mmap.ACCESS_READ)
         if self._position_file_mmap[_BOOT_ID_OFFSET:] != current_boot_id():
@@ -129,8 +129,8 @@ class InProcessReplica:
         self._idle_readers: deque[_ReaderLockFdAndSqliteEngine] = deque()
         self._sqlite_engines: list[Engine] = []
         self._is_closed = False
-        self.read_statistics = ReadCounter()
-        self._unpack_position = lru_cache(_MAX_TORN_POSITION_READ_ATTEMPTS)(Bookmark.unpack)
+        self.unreported_read_counter = ReadCounter()
+        self._decode_log_position = lru_cache(_MAX_TORN_POSITION_READ_ATTEMPTS)(Bookmark.unpack)
 
     @classmethod
     def find_live_replica(cls, directory: Path, config: Config = DEFAULT_CONFIG) -> InProcessReplica | None:
@@ -201,7 +201,7 @@ class InProcessReplica:
         marks, engine = reader
         try:
             machine.current_machine.lock_file_shared(marks)
-            visible = self._read_position(_VISIBLE_POSITION_OFFSET)
+            visible = self._read_log_position(_VISIBLE_POSITION_OFFSET)
             if visible is None:
                 return None
             if seen is not None and (
@@ -210,14 +210,14 @@ class InProcessReplica:
             ):
                 return None
             if engine is None:
-                engine = Engine.open_in_process_reader(
-                    str(self._folder / DATABASE_FILE_NAME), self._config, READER_EXTENSIONS
+                engine = Engine.open_reader_in_client_process(
+                    str(self._database_folder / DATABASE_FILE_NAME), self._config, READ_CONNECTION_EXTENSIONS
                 )
                 self._sqlite_engines.append(engine)
             execution = engine.execute(query, seconds)
             # a position that was loaded before the query's snapshot might not cover it
             machine.current_machine.memory_barrier()
-            max_visible = self._read_position(_MAX_VISIBLE_POSITION_OFFSET)
+            max_visible = self._read_log_position(_MAX_VISIBLE_POSITION_OFFSET)
         except (BlockingIOError, Error):
             return None
         # a signal may leave the statement open, and later reads would see its old snapshot
@@ -234,7 +234,7 @@ class InProcessReplica:
                 self.close_idle_connections(0 if self._is_closed else limits.MAX_IDLE_IN_PROCESS_CONNECTIONS)
         if max_visible is None or execution.wrote or execution.needs_writer or execution.error is not None:
             return None
-        self.read_statistics.count_query(query.statements, execution.results)
+        self.unreported_read_counter.count_query(query.statements, execution.results)
         return execution, max_visible
 
     def close(self) -> None:
@@ -261,16 +261,18 @@ class InProcessReplica:
         except IndexError:
             pass
         try:
-            return os.open(self._folder / REPLICA_POSITION_FILE_NAME, os.O_RDONLY | os.O_CLOEXEC), None
+            return os.open(
+                self._database_folder / REPLICA_POSITION_FILE_NAME, os.O_RDONLY | os.O_CLOEXEC
+            ), None
         except OSError:
             return None
 
-    def _read_position(self, at: int) -> Bookmark | None:
+    def _read_log_position(self, at: int) -> Bookmark | None:
         """Read a position from the position file. Return None if it is unset, or every read of it was torn."""
         for _ in range(_MAX_TORN_POSITION_READ_ATTEMPTS):
             first = self._position_file_mmap[at : at + PACKED_BOOKMARK_BYTES]
             # The writer stores the first copy last. This load must precede those of the second copy and the WAL-index.
             machine.current_machine.memory_barrier()
             if first == self._position_file_mmap[at + PACKED_BOOKMARK_BYTES : at + 2 * PACKED_BOOKMARK_BYTES]:
-                return self._unpack_position(first) if any(first) else None
+                return self._decode_log_position(first) if any(first) else None
         return None

@@ -10,17 +10,17 @@ from typing import Final
 from raylite.policies.query import Rows, Statement
 from raylite.policies.read_counts import (
     FIRST_LATENCY_BUCKET_LOG2_SECONDS,
+    KEY_FOR_STATEMENTS_OVER_LIMIT,
     MAX_STATEMENTS_PER_REPORT,
-    OVERFLOW_STATEMENTS_KEY,
     InProcessReadCounts,
 )
 from raylite.policies.status import StatementTotals
 
-_FIRST_LATENCY_BUCKET_MS: Final = 1000 * 2.0**FIRST_LATENCY_BUCKET_LOG2_SECONDS
+_FIRST_LATENCY_BUCKET_BOUND_MS: Final = 1000 * 2.0**FIRST_LATENCY_BUCKET_LOG2_SECONDS
 
 
 class ReadCounter:
-    """Accumulates statistics of read queries in bounded memory until `take_counts` collects them. It is thread-safe."""
+    """Accumulates statistics of read queries in bounded memory until `take_unreported_read_counts` collects them. It is thread-safe."""
 
     def __init__(self) -> None:
         self._query_statistics = InProcessReadCounts()
@@ -35,7 +35,7 @@ class ReadCounter:
                 index += index + 1 < len(statements)  # a script is one statement with many results
                 meta, tally = (
                     result.meta,
-                    counts.totals_by_sql.get(sql) or _create_statement_totals(counts, sql),
+                    counts.totals_by_sql.get(sql) or _add_statement_statistics_entry(counts, sql),
                 )
                 ms = meta.duration_ms
                 query_ms += ms
@@ -46,17 +46,17 @@ class ReadCounter:
                 if ms > tally.slowest_ms:  # noqa: PLR1730 - faster than a call of `max`
                     tally.slowest_ms = ms
             counts.queries += 1
-            if query_ms >= _FIRST_LATENCY_BUCKET_MS:
+            if query_ms >= _FIRST_LATENCY_BUCKET_BOUND_MS:
                 exponent = frexp(query_ms / 1000)[1]
                 counts.slow_queries_by_bucket[exponent] = counts.slow_queries_by_bucket.get(exponent, 0) + 1
 
-    def take_counts(self) -> InProcessReadCounts:
+    def take_unreported_read_counts(self) -> InProcessReadCounts:
         """Return the accumulated statistics of read queries, and reset them to zero."""
         with self._lock:
             counts, self._query_statistics = self._query_statistics, InProcessReadCounts()
         return counts
 
 
-def _create_statement_totals(counts: InProcessReadCounts, sql: str) -> StatementTotals:
-    key = sql if len(counts.totals_by_sql) < MAX_STATEMENTS_PER_REPORT else OVERFLOW_STATEMENTS_KEY
+def _add_statement_statistics_entry(counts: InProcessReadCounts, sql: str) -> StatementTotals:
+    key = sql if len(counts.totals_by_sql) < MAX_STATEMENTS_PER_REPORT else KEY_FOR_STATEMENTS_OVER_LIMIT
     return counts.totals_by_sql.setdefault(key, StatementTotals())

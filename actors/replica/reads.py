@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raylite.actors.scheduler.read_pool import ReadPool, ReadResult
+from raylite.actors.scheduler.read_pool import ReadPool, ReadResultWithLogPosition
 from raylite.actors.scheduler.request import RequestEvent, ScheduledRequest
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies.bookmark import Bookmark
@@ -20,15 +20,15 @@ class PendingReads:
 
     def __init__(self, restart: Callable[[Error], None]) -> None:
         self._restart_replica: Callable[[Error], None] | None = restart
-        self._result_futures: dict[ScheduledRequest, asyncio.Future[ReadResult]] = {}
+        self._result_futures: dict[ScheduledRequest, asyncio.Future[ReadResultWithLogPosition]] = {}
 
-    async def run(self, pool: ReadPool, request: ScheduledRequest) -> ReadResult:
+    async def run(self, pool: ReadPool, request: ScheduledRequest) -> ReadResultWithLogPosition:
         """Run a read in the pool and return its result.
 
         Raises `Overloaded` if the process has reached its limit of queries in flight.
         """
-        pool.admission_control.check_capacity(pool.name, len(self._result_futures))
-        result: asyncio.Future[ReadResult] = asyncio.get_running_loop().create_future()
+        pool.admission_control.raise_if_too_many_queries(pool.name, len(self._result_futures))
+        result: asyncio.Future[ReadResultWithLogPosition] = asyncio.get_running_loop().create_future()
         self._result_futures[request] = result
         pool.admission_control.queries_in_flight += 1
         try:

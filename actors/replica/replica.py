@@ -16,7 +16,7 @@ from raylite.actors.cold.past import TimeTravelFileCache
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.core.history import LogHistory
-from raylite.actors.features.extensions import READER_EXTENSIONS
+from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.transfers import BookmarkedSnapshot, ExportRequestHandler
 from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.hosting import ProcessContext
@@ -28,16 +28,16 @@ from raylite.actors.replica.database import ReplicaDatabase, VisibleLogPositionT
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.replica.subscription import LogSubscription
 from raylite.actors.scheduler.cursors import Cursor, CursorManager
-from raylite.actors.scheduler.past_read import read_past_state
-from raylite.actors.scheduler.read_pool import ReadResult
+from raylite.actors.scheduler.past_read import run_time_travel_query
+from raylite.actors.scheduler.read_pool import ReadResultWithLogPosition
 from raylite.actors.scheduler.request import ScheduledRequest
 from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.files import RealFileSystem
-from raylite.actors.storage.spool import Spool
-from raylite.actors.stream.codec import Payload
+from raylite.actors.storage.spool import ImportExportTempFolder
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, initial_bookmark
@@ -88,10 +88,10 @@ class Replica(ActorService):
         self._log_subscription: LogSubscription | None = None
         self._export_request_handler: ExportRequestHandler | None = None
         self._cursors: CursorManager | None = None
-        self._time_travel: ReplicaTimeTravel | None = None
+        self._time_travel_reader: ReplicaTimeTravelReader | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
-        self._file_open_finished_event, self._run_once_shutdown = asyncio.Event(), RunOnceShutdown()
+        self._file_open_finished_event, self._idempotent_shutdown = asyncio.Event(), RunOnceShutdown()
         self.spawn(self._start())
 
     async def up(self) -> None:
@@ -99,7 +99,7 @@ class Replica(ActorService):
 
         A host actor uses this to pace the starts of its replicas. A dedicated replica returns at once.
         """
-        if self.is_guest:
+        if self.runs_in_host_actor:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS):
                     await self._file_open_finished_event.wait()
@@ -112,20 +112,20 @@ class Replica(ActorService):
         self._visible_position.position = certain
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
-            self._time_travel = ReplicaTimeTravel(
+            self._time_travel_reader = ReplicaTimeTravelReader(
                 self.settings, config.database_id, self.data_subdirectory("past")
             )
         self._export_request_handler = ExportRequestHandler(
             self.name,
-            await threads.run_in_thread(Spool, self._replica_database.spool_directory),
+            await threads.run_in_thread(ImportExportTempFolder, self._replica_database.temp_file_directory),
             self._take_export_snapshot,
         )
         self._cursors = CursorManager(
             config.database,
-            self._replica_database.spool_directory,
+            self._replica_database.temp_file_directory,
             self.settings.config,
             self.query_responder,
-            self._on_corrupt_cursor,
+            self._on_cursor_found_corruption,
         )
         self.idle_timer.is_busy_callbacks += (
             self._export_request_handler.has_open_exports,
@@ -144,7 +144,7 @@ class Replica(ActorService):
         """
         request = m.ReadChunks(self.config.database_id, "", position, 0)
         with suppress(TimeoutError):
-            async with asyncio.timeout(limits.COLD_ENTRY_VALIDATION_TIMEOUT_SECONDS):
+            async with asyncio.timeout(limits.ARCHIVED_LOG_VALIDATION_WAIT_SECONDS):
                 while True:
                     with suppress(Error):
                         reply = await self.request_over_new_connection(
@@ -157,8 +157,8 @@ class Replica(ActorService):
     # Requests
 
     def handle_request(
-        self, connection: Connection | None, payload: Payload
-    ) -> Payload | Awaitable[Payload | None] | None:
+        self, connection: Connection | None, payload: WireMessage
+    ) -> WireMessage | Awaitable[WireMessage | None] | None:
         """Handle a client's request.
 
         The primary's log arrives separately, on the connection that the replica dialled.
@@ -168,7 +168,7 @@ class Replica(ActorService):
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             if payload.watch is not None:
                 return self._submit_live_query(payload, payload.watch)
-            return self._try_read(payload) or self._wait_or_forward_query(payload)
+            return self._start_local_read_if_ready(payload) or self._serve_after_wait_or_forward(payload)
         if isinstance(payload, CursorRequest) and self._cursors is not None:
             return self._cursors.handle_request(payload)
         if (
@@ -183,14 +183,14 @@ class Replica(ActorService):
             self.live_query_server = LongPollServer(
                 self,
                 self.process_context.live_query_cpu_budget,
-                self._get_log_progress,
+                self._get_log_position_and_history,
                 self.idle_timer,
                 primary=False,
             )
-            self._visible_position.on_advance = self.live_query_server.on_commit
+            self._visible_position.on_position_advanced = self.live_query_server.on_commit
         return self.live_query_server.submit(query, watch)
 
-    def _get_log_progress(self) -> tuple[Bookmark, LogHistory]:
+    def _get_log_position_and_history(self) -> tuple[Bookmark, LogHistory]:
         """Return the newest log position that readers see, and the log's history, which live queries need.
 
         Raises if the replica has not yet caught up with its primary.
@@ -203,9 +203,9 @@ class Replica(ActorService):
         if self.is_fenced:
             raise Unreachable(self.name, "the replica has stopped")
 
-    def _try_read(
+    def _start_local_read_if_ready(
         self, query: Query, waited: float = 0.0
-    ) -> Answer | Failure | Coroutine[object, object, Payload | None] | None:
+    ) -> Answer | Failure | Coroutine[object, object, WireMessage | None] | None:
         """Start a read if the replica can serve it now, and return its response or an awaitable. Otherwise return None.
 
         `waited` is the time in seconds since the query arrived.
@@ -234,8 +234,8 @@ class Replica(ActorService):
         return self._run_read_and_build_response(ScheduledRequest(query, arrived, seconds), found)
 
     async def _run_read_and_build_response(
-        self, request: ScheduledRequest, found: ReadResult | None
-    ) -> Payload | None:
+        self, request: ScheduledRequest, found: ReadResultWithLogPosition | None
+    ) -> WireMessage | None:
         """Return the response to a read, running it in the read pool unless `found` already holds its result.
 
         A query that the replica cannot serve is forwarded to the primary.
@@ -255,17 +255,17 @@ class Replica(ActorService):
             return self.query_responder.build_failure_response(failed)
         return self.query_responder.build_response(query, execution, position, request.arrived_at)
 
-    async def _wait_or_forward_query(self, query: Query) -> Payload | None:
+    async def _serve_after_wait_or_forward(self, query: Query) -> WireMessage | None:
         """Serve a query that must wait for its bookmark, reads a past state, or must be forwarded to the primary."""
         with self.idle_timer.track_query(query):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
-            if query.at and self._time_travel is not None and not query.primary:
-                found = await self._time_travel.read(query, deadline, self._prepare_cursor(query))
+            if query.at and self._time_travel_reader is not None and not query.primary:
+                found = await self._time_travel_reader.read(query, deadline, self._prepare_cursor(query))
                 if found is not None:
                     return self.query_responder.build_response(query, *found, deadline - query.seconds)
             if not (query.at or query.primary) and await self._wait_for_bookmark(query.bookmark):
-                answer = self._try_read(query, boottime() - began)
+                answer = self._start_local_read_if_ready(query, boottime() - began)
                 if answer is not None:
                     return answer if isinstance(answer, Answer | Failure) else await answer
             try:
@@ -275,7 +275,7 @@ class Replica(ActorService):
 
     async def _forward_query_and_rebuild_file(
         self, query: Query, deadline: float, error: Corrupt
-    ) -> Payload | None:
+    ) -> WireMessage | None:
         """Forward a query that found the file corrupt to the primary, and return the primary's response.
 
         Unless the primary reports corruption too, the replica restarts with an empty database.
@@ -289,7 +289,7 @@ class Replica(ActorService):
     def _prepare_cursor(self, query: Query) -> Cursor | None:
         return self._cursors.prepare(query) if self._cursors else None
 
-    def _on_corrupt_cursor(self, error: Corrupt) -> None:
+    def _on_cursor_found_corruption(self, error: Corrupt) -> None:
         """Restart the replica with an empty database, because a cursor found the file corrupt.
 
         The cursor has already sent rows, so its query cannot be forwarded to the primary.
@@ -324,7 +324,7 @@ class Replica(ActorService):
         history.check_bookmark(bookmark)
         return True
 
-    async def _forward_to_primary(self, query: Query, deadline: float) -> Payload | None:
+    async def _forward_to_primary(self, query: Query, deadline: float) -> WireMessage | None:
         """Forward a query to the primary, and return its response."""
         connection = self._log_subscription.connection if self._log_subscription else None
         if connection is None:
@@ -375,7 +375,7 @@ class Replica(ActorService):
     async def stop(self) -> None:
         """Fence the replica, close its database and unlock its directory, in that order."""
         self.fence()
-        await self._run_once_shutdown.run(self._close)
+        await self._idempotent_shutdown.run(self._close)
 
     async def _close(self) -> None:
         await super().stop()
@@ -384,7 +384,7 @@ class Replica(ActorService):
         if self._cursors is not None:
             await self._cursors.close()
         await self._replica_database.close()
-        await self.process_context.stop_unless_shared()
+        await self.process_context.stop_unless_owned_by_host()
 
     async def check(self) -> DatabaseFileCheck:
         """Check the whole database file for corruption. Raise `Unreachable` if it is not open yet."""
@@ -396,7 +396,7 @@ class Replica(ActorService):
         Counts for an earlier database with the same name are ignored.
         """
         if database_id == self.config.database_id:
-            self.query_responder.count_in_process_reads(counts)
+            self.query_responder.record_client_side_reads(counts)
 
     def queries_in_progress(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress and the running cursors, each with its start time."""
@@ -422,7 +422,7 @@ class Replica(ActorService):
             self.name, "replica", self.region, os.getpid(), "serving" if local.can_serve_reads else "catching up",
             subscription.replica_log.epoch if subscription else 0, str(self._visible_position.position),
             lag_ms, local.wal_bytes,
-            problems=problems, idle_seconds=self.idle_timer.idle_seconds, work=self.query_responder.query_totals,
+            problems=problems, idle_seconds=self.idle_timer.idle_seconds, work=self.query_responder.overall_query_statistics,
             under_way=len(self.queries_in_progress()), confirm_lag_ms=self._visible_position.lag_ms,
         )  # fmt: skip
 
@@ -430,7 +430,7 @@ class Replica(ActorService):
 _RESTORE_ERRORS_FOR_PRIMARY_FALLBACK = (BookmarkError, Corrupt, ForeignDirectory, StorageFull, Unreachable)
 
 
-class ReplicaTimeTravel:
+class ReplicaTimeTravelReader:
     """Serves a replica's time-travel queries from files that it restores from cold storage on its own node.
 
     This spares the primary when many clients read one past state. Cold storage holds only committed entries,
@@ -463,8 +463,13 @@ class ReplicaTimeTravel:
             return None
         try:
             execution = await asyncio.to_thread(
-                lambda: read_past_state(
-                    path, query, deadline - boottime(), self._settings.config, READER_EXTENSIONS, cursor
+                lambda: run_time_travel_query(
+                    path,
+                    query,
+                    deadline - boottime(),
+                    self._settings.config,
+                    READ_CONNECTION_EXTENSIONS,
+                    cursor,
                 )
             )
         except Unreachable:  # the file was evicted from the cache

@@ -14,7 +14,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.database import ReplicaDatabase, ReplicaFileChange, VisibleLogPositionTracker
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection, HandlerResult
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -40,7 +40,7 @@ class LogSubscription:
         visible: VisibleLogPositionTracker,
     ) -> None:
         self.replica_log = log
-        self._replica_service, self._database_name, self._replica_database, self._visible_position = (
+        self._replica_actor, self._database_name, self._replica_database, self._visible_position = (
             service,
             database,
             local,
@@ -54,10 +54,12 @@ class LogSubscription:
             on_up=self._subscribe,
             on_down=lambda: None,
             handler=self._handle_message,
-            backoff=HOSTED_REPLICA_RECONNECT_BACKOFF if service.is_guest else None,
+            backoff=HOSTED_REPLICA_RECONNECT_BACKOFF if service.runs_in_host_actor else None,
         )
-        if not service.is_guest:  # no client reads a hosted replica's file; the registry supervises hosts
-            service.spawn(self._send_heartbeats())
+        if (
+            not service.runs_in_host_actor
+        ):  # no client reads a hosted replica's file; the registry supervises hosts
+            service.spawn(self._write_heartbeats_and_watch_primary())
 
     def close(self) -> None:
         """Close the connection to the primary, and stop reconnecting."""
@@ -70,22 +72,22 @@ class LogSubscription:
 
     def _subscribe(self, connection: Connection) -> None:
         """Ask the primary to stream its log. A primary that is still starting refuses, and is dialled again."""
-        log, service = self.replica_log, self._replica_service
+        log, service = self.replica_log, self._replica_actor
         message = m.Follow(log.database, service.name, service.region, log.reader_visible_position, log.epoch)
         connection.send_with_callback(message, lambda reply: self._on_subscribed(connection, reply))
 
-    def _on_subscribed(self, connection: Connection, reply: Payload | Error | None) -> None:
+    def _on_subscribed(self, connection: Connection, reply: WireMessage | Error | None) -> None:
         if isinstance(reply, Error):
             connection.close("the actor is not the primary, or is still starting")
 
-    def _handle_message(self, connection: Connection, payload: Payload) -> HandlerResult:
+    def _handle_message(self, connection: Connection, payload: WireMessage) -> HandlerResult:
         """Handle one message from the primary. Messages are applied in order, and acknowledged once applied.
 
         While the disk is full, appends are not acknowledged, so the primary resends them. `Diverged` is still
         handled, because the primary sends it only once.
         """
-        if self._replica_service.is_fenced:
-            raise Unreachable(self._replica_service.name, "the replica has stopped")
+        if self._replica_actor.is_fenced:
+            raise Unreachable(self._replica_actor.name, "the replica has stopped")
         self._last_primary_message_at = boottime()
         match payload:
             case m.Append():
@@ -96,15 +98,15 @@ class LogSubscription:
                     return None
                 effects = self.replica_log.receive(payload)
             case m.Diverged():
-                effects = self.replica_log.on_diverged(payload)
+                effects = self.replica_log.on_log_diverged(payload)
             case _:
                 raise Unreachable(
-                    self._replica_service.name,
+                    self._replica_actor.name,
                     f"unexpected {type(payload).__name__} message from the primary",
                 )
-        return self._apply_effects(effects)
+        return self._apply_replication_effects(effects)
 
-    def _apply_effects(self, effects: Sequence[core.Effect]) -> HandlerResult:
+    def _apply_replication_effects(self, effects: Sequence[core.Effect]) -> HandlerResult:
         """Apply the replication state machine's effects in order, and return the reply for the primary.
 
         Returns a future of the reply if the changes to the file were queued.
@@ -131,14 +133,12 @@ class LogSubscription:
         )
 
     def _reply_when_applied(
-        self, changes: Sequence[ReplicaFileChange], reply: Payload | None, applied: asyncio.Future[None]
-    ) -> asyncio.Future[Payload | None]:
-        deferred: asyncio.Future[Payload | None] = asyncio.get_running_loop().create_future()
+        self, changes: Sequence[ReplicaFileChange], reply: WireMessage | None, applied: asyncio.Future[None]
+    ) -> asyncio.Future[WireMessage | None]:
+        deferred: asyncio.Future[WireMessage | None] = asyncio.get_running_loop().create_future()
 
         def end(applied: asyncio.Future[None]) -> None:
-            stopped = Unreachable(
-                self._replica_service.name, "the thread that applies log entries was stopped"
-            )
+            stopped = Unreachable(self._replica_actor.name, "the thread that applies log entries was stopped")
             error = stopped if applied.cancelled() else applied.exception()
             result = self._on_changes_applied(changes, reply, error)
             if not deferred.done():
@@ -148,16 +148,16 @@ class LogSubscription:
         return deferred
 
     def _on_changes_applied(
-        self, changes: Sequence[ReplicaFileChange], reply: Payload | None, error: BaseException | None
-    ) -> Payload | None:
+        self, changes: Sequence[ReplicaFileChange], reply: WireMessage | None, error: BaseException | None
+    ) -> WireMessage | None:
         """Advance the log position that readers see, after changes were applied to the database file.
 
         Return the reply for the primary, or None if the changes failed.
         """
-        if self._replica_service.is_fenced:
+        if self._replica_actor.is_fenced:
             return None
         if isinstance(error, StorageFull):
-            self._replica_service.spawn(self._wait_for_disk_space(error))
+            self._replica_actor.spawn(self._wait_for_disk_space(error))
             return None
         if error is not None:
             if not self._replica_database.is_closing:
@@ -171,7 +171,7 @@ class LogSubscription:
                 "a long-running read blocked checkpoints until the WAL reached its size limit"
             )
         elif self._replica_database.is_checkpoint_due:
-            self._replica_service.spawn(self._replica_database.checkpoint())
+            self._replica_actor.spawn(self._replica_database.checkpoint())
         return reply
 
     async def _wait_for_disk_space(self, error: StorageFull) -> None:
@@ -196,20 +196,20 @@ class LogSubscription:
 
     def _crash_replica(self, error: BaseException) -> None:
         """Crash the replica, because its in-memory log has entries that the file lacks. Only a restart repairs that."""
-        self._replica_service.environment.crash(error)
+        self._replica_actor.environment.crash(error)
 
     def _discard_file_and_restart(self, reason: str) -> None:
         """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
         self._replica_database.invalidate_file()
-        self._replica_service.environment.crash(
+        self._replica_actor.environment.crash(
             Unreachable(
-                self._replica_service.name,
+                self._replica_actor.name,
                 reason,
                 "The replica restarts and rebuilds its copy automatically.",
             )
         )
 
-    async def _send_heartbeats(self) -> None:
+    async def _write_heartbeats_and_watch_primary(self) -> None:
         """Write periodic heartbeats for clients that read the replica's file directly.
 
         Also report the primary to the registry if its messages stop arriving.
@@ -221,4 +221,4 @@ class LogSubscription:
                 continue
             if boottime() - self._last_primary_message_at > 2 * limits.LEASE_SECONDS:
                 self._last_primary_message_at = boottime()
-                await self._replica_service.environment.peers.report_primary_missing(self._database_name)
+                await self._replica_actor.environment.peers.report_primary_missing(self._database_name)

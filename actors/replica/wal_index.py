@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 
 from raylite.actors.platform import machine
-from raylite.actors.storage.files import WalFileOperations, as_storage_full
+from raylite.actors.storage.files import WalFileOperations, to_storage_full_if_no_space
 from raylite.actors.storage.wal_format import PAGE_SIZE, Checksum, checksum, native_byte_order
 from raylite.policies.errors import Corrupt
 
@@ -182,8 +182,8 @@ class WalIndex:
             raise Corrupt(
                 "a replica's SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames"
             )
-        self._wal_io.store_atomically(block.page_numbers, index_in_block - 1, page)
-        self._wal_io.store_atomically(slots, slot, index_in_block)
+        self._wal_io.store_shm_integer_atomically(block.page_numbers, index_in_block - 1, page)
+        self._wal_io.store_shm_integer_atomically(slots, slot, index_in_block)
 
     def truncate(self, frames: int) -> None:
         """Keep only the first `frames` WAL frames in the index, like SQLite's `walCleanupHash`.
@@ -199,7 +199,7 @@ class WalIndex:
         kept = frames - block.frames_in_earlier_blocks
         slots = np.frombuffer(block.hash_slots, np.uint16)
         for slot in np.flatnonzero(slots > kept).tolist():
-            self._wal_io.store_atomically(block.hash_slots, slot, 0)
+            self._wal_io.store_shm_integer_atomically(block.hash_slots, slot, 0)
         beyond = np.frombuffer(block.page_numbers, np.uint32)[kept:]
         self._wal_io.copy_to_mapped_memory(block.memory, 4 * kept, bytes(beyond.nbytes))
 
@@ -219,9 +219,9 @@ class WalIndex:
         offset, size = len(self._blocks) * BLOCK_BYTES, _BLOCKS_PER_MMAP * BLOCK_BYTES
         try:
             # storing to a mapped page without a disk block raises SIGBUS
-            machine.current_machine.allocate(self._fd, offset, size)
+            machine.current_machine.preallocate_file(self._fd, offset, size)
         except OSError as error:
-            raise as_storage_full(error, "a replica's WAL-index") from error
+            raise to_storage_full_if_no_space(error, "a replica's WAL-index") from error
         mapped = mmap.mmap(self._fd, size, offset=offset)
         memory = memoryview(mapped)
         self._mmaps.append(mapped)

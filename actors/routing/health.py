@@ -19,7 +19,7 @@ from raylite.policies.catalogue import ActorPlacement, RouteEntry
 from raylite.policies.errors import Error
 from raylite.policies.freshness import ActorHealth, CommitHistory
 from raylite.policies.hosting import GuestBookmarks
-from raylite.policies.routes import assumed_health, replicas_and_primary
+from raylite.policies.routes import actor_health_until_first_report, replicas_and_primary
 
 NEW_REPLICA_POLL_SECONDS: Final = 0.1
 """Pause before a host is first polled for a new replica's health. Later pauses double.
@@ -41,15 +41,15 @@ class _WatchedHost:
     Attributes:
         databases_by_actor: The database of each hosted primary or replica that has a route.
         bookmarks_by_actor: The last reported bookmark of each one that serves queries.
-        actors_to_check: The new and the lagging ones, which the next poll evaluates even if unchanged.
-        new_replica_event: Set when a replica is added, to end the pause between two polls early.
+        actors_due_for_health_check: The new and the lagging ones, which the next poll evaluates even if unchanged.
+        replica_added_event: Set when a replica is added, to end the pause between two polls early.
     """
 
     databases_by_actor: dict[str, _WatchedDatabase] = field(default_factory=dict)
     bookmarks_by_actor: dict[str, str] = field(default_factory=dict)
-    actors_to_check: dict[str, None] = field(default_factory=dict)
-    new_replica_event: asyncio.Event = field(default_factory=asyncio.Event)
-    last_report_source_process: str = ""
+    actors_due_for_health_check: dict[str, None] = field(default_factory=dict)
+    replica_added_event: asyncio.Event = field(default_factory=asyncio.Event)
+    last_reporting_host_process: str = ""
     last_report_version: int = 0
 
 
@@ -65,7 +65,7 @@ class HealthMonitor:
         notify_hosts: Called when `silent_hosts` has changed.
 
     Attributes:
-        health_by_actor: The health of each primary and replica. A missing one has its `assumed_health`.
+        health_by_actor: The health of each primary and replica. A missing one has its `actor_health_until_first_report`.
         silent_hosts: The host actors that did not respond to their last poll.
     """
 
@@ -80,47 +80,47 @@ class HealthMonitor:
             notify,
             notify_hosts,
         )
-        self._databases: dict[str, _WatchedDatabase] = {}
-        self._dedicated_databases: dict[str, _WatchedDatabase] = {}
-        self._hosts: dict[str, _WatchedHost] = {}
+        self._watched_databases: dict[str, _WatchedDatabase] = {}
+        self._databases_with_dedicated_actors: dict[str, _WatchedDatabase] = {}
+        self._watched_host_actors: dict[str, _WatchedHost] = {}
         self._hosts_to_start_polling: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
         self._missed_poll_count_by_actor: dict[str, int] = {}
         self.health_by_actor: dict[str, ActorHealth] = {}
         self.silent_hosts: frozenset[str] = frozenset()
 
-    def watch_route(self, route: RouteEntry) -> None:
+    def watch_actors_in_route(self, route: RouteEntry) -> None:
         """Start to monitor the actors in a database's new route.
 
         Actors that have not moved keep their recorded health.
         """
-        before = self._databases.get(route.name)
+        before = self._watched_databases.get(route.name)
         if before is not None and before.route.database_id != route.database_id:
             before = None
         kept = replicas_and_primary(before.route) if before else ()
         self.forget_database(route.name, keep=[copy for copy in replicas_and_primary(route) if copy in kept])
-        database = self._databases[route.name] = _WatchedDatabase(
+        database = self._watched_databases[route.name] = _WatchedDatabase(
             route, before.commit_history if before else CommitHistory()
         )
         for copy in replicas_and_primary(route):
             if not copy.host:
-                self._dedicated_databases[route.name] = database
+                self._databases_with_dedicated_actors[route.name] = database
                 continue
-            if copy.host not in self._hosts:
-                self._hosts[copy.host] = _WatchedHost()
+            if copy.host not in self._watched_host_actors:
+                self._watched_host_actors[copy.host] = _WatchedHost()
                 self._hosts_to_start_polling.put_nowait(copy.host)
-            host = self._hosts[copy.host]
-            host.databases_by_actor[copy.actor], host.actors_to_check[copy.actor] = database, None
+            host = self._watched_host_actors[copy.host]
+            host.databases_by_actor[copy.actor], host.actors_due_for_health_check[copy.actor] = database, None
             if copy != route.primary and copy not in kept:
-                host.new_replica_event.set()
+                host.replica_added_event.set()
 
     def forget_database(self, name: str, keep: Collection[ActorPlacement] = ()) -> None:
         """Stop watching a database. Discard the health of its actors, except for those in `keep`."""
-        database = self._databases.pop(name, None)
-        self._dedicated_databases.pop(name, None)
+        database = self._watched_databases.pop(name, None)
+        self._databases_with_dedicated_actors.pop(name, None)
         for copy in replicas_and_primary(database.route) if database else ():
             if copy.host:
-                self._hosts[copy.host].databases_by_actor.pop(copy.actor, None)
-                self._hosts[copy.host].actors_to_check.pop(copy.actor, None)
+                self._watched_host_actors[copy.host].databases_by_actor.pop(copy.actor, None)
+                self._watched_host_actors[copy.host].actors_due_for_health_check.pop(copy.actor, None)
             if copy not in keep:
                 self.health_by_actor.pop(copy.actor, None)
                 self._missed_poll_count_by_actor.pop(copy.actor, None)
@@ -138,17 +138,17 @@ class HealthMonitor:
     # Hosts
 
     async def _watch_host(self, name: str) -> None:
-        host, pause = self._hosts[name], limits.HEALTH_POLL_SECONDS
+        host, pause = self._watched_host_actors[name], limits.HEALTH_POLL_SECONDS
         proxy = make_actor_proxy(
-            HostMethods, self._peer_actor_client.call, name, limits.STATUS_TIMEOUT_SECONDS
+            HostMethods, self._peer_actor_client.call, name, limits.ACTOR_STATUS_TIMEOUT_SECONDS
         )
         while host.databases_by_actor:
-            if host.new_replica_event.is_set():
+            if host.replica_added_event.is_set():
                 await asyncio.sleep(pause := NEW_REPLICA_POLL_SECONDS)
-                host.new_replica_event.clear()
+                host.replica_added_event.clear()
             try:
                 report = await proxy.changed_bookmarks(
-                    host.last_report_source_process, host.last_report_version
+                    host.last_reporting_host_process, host.last_report_version
                 )
             except Error:
                 self._set_host_silent(name, silent=True)
@@ -158,8 +158,8 @@ class HealthMonitor:
             pause = min(2 * pause, limits.HEALTH_POLL_SECONDS)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
-                    await host.new_replica_event.wait()
-        del self._hosts[name]
+                    await host.replica_added_event.wait()
+        del self._watched_host_actors[name]
         self._set_host_silent(name, silent=False)
 
     def _set_host_silent(self, host: str, *, silent: bool) -> None:
@@ -169,18 +169,21 @@ class HealthMonitor:
 
     def _apply_host_report(self, host: _WatchedHost, report: GuestBookmarks) -> None:
         if (report.source_process, report.version) != (
-            host.last_report_source_process,
+            host.last_reporting_host_process,
             host.last_report_version + 1,
         ):  # it lists every guest
             host.bookmarks_by_actor.clear()
-            host.actors_to_check = dict.fromkeys(host.databases_by_actor)
-        host.last_report_source_process, host.last_report_version = report.source_process, report.version
+            host.actors_due_for_health_check = dict.fromkeys(host.databases_by_actor)
+        host.last_reporting_host_process, host.last_report_version = report.source_process, report.version
         for actor, bookmark in report.bookmarks.items():
             if bookmark:
                 host.bookmarks_by_actor[actor] = bookmark
             else:
                 host.bookmarks_by_actor.pop(actor, None)
-        due, host.actors_to_check = host.actors_to_check | dict.fromkeys(report.bookmarks), {}
+        due, host.actors_due_for_health_check = (
+            host.actors_due_for_health_check | dict.fromkeys(report.bookmarks),
+            {},
+        )
         now = asyncio.get_running_loop().time()
         for actor in due:
             database = host.databases_by_actor.get(actor)
@@ -197,7 +200,7 @@ class HealthMonitor:
                     database, actor, ActorHealth(True, database.commit_history.lag_ms(bookmark, now))
                 )
                 if database.commit_history.has_commit_after(bookmark):
-                    host.actors_to_check[actor] = None
+                    host.actors_due_for_health_check[actor] = None
 
     def _record_primary_bookmark(self, database: _WatchedDatabase, bookmark: str, now: float) -> None:
         """Record the primary's bookmark, and schedule a lag check of the database's hosted replicas.
@@ -208,12 +211,12 @@ class HealthMonitor:
             database.commit_history.record_commit(bookmark, now)
             for replica in database.route.replicas:
                 if replica.host:
-                    self._hosts[replica.host].actors_to_check[replica.actor] = None
+                    self._watched_host_actors[replica.host].actors_due_for_health_check[replica.actor] = None
 
     def _record_health(self, database: _WatchedDatabase, actor: str, health: ActorHealth) -> None:
         route = database.route
         copy = next(one for one in replicas_and_primary(route) if one.actor == actor)
-        if health != self.health_by_actor.get(actor, assumed_health(route, copy)):
+        if health != self.health_by_actor.get(actor, actor_health_until_first_report(route, copy)):
             self.health_by_actor[actor] = health
             self._on_health_changed((route.name,))
 
@@ -228,30 +231,30 @@ class HealthMonitor:
     async def _poll_all_dedicated_databases(self) -> None:
         slots = asyncio.Semaphore(limits.CONCURRENT_HEALTH_POLLS)
         async with asyncio.TaskGroup() as group:
-            for name in [*self._dedicated_databases]:
+            for name in [*self._databases_with_dedicated_actors]:
                 await slots.acquire()
                 group.create_task(self._poll_dedicated_database(name)).add_done_callback(
                     lambda _: slots.release()
                 )
-                database = self._dedicated_databases.get(name)
+                database = self._databases_with_dedicated_actors.get(name)
                 copies = len(replicas_and_primary(database.route)) if database else 0
                 await asyncio.sleep(limits.HEALTH_POLL_PAUSE_PER_ACTOR_SECONDS * copies)
 
     async def _poll_dedicated_database(self, name: str) -> None:
         """Poll a database's dedicated actors. Poll the primary first, so that an up-to-date replica shows no lag."""
-        if name not in self._dedicated_databases:
+        if name not in self._databases_with_dedicated_actors:
             return
-        route, loop = self._dedicated_databases[name].route, asyncio.get_running_loop()
+        route, loop = self._databases_with_dedicated_actors[name].route, asyncio.get_running_loop()
         if not route.primary.host:
-            bookmark = await self._fetch_bookmark(route.primary.actor)
-            if (database := self._find_database_if_actors_unmoved(route, route.primary)) is not None:
+            bookmark = await self._fetch_actor_bookmark(route.primary.actor)
+            if (database := self._find_database_if_route_current(route, route.primary)) is not None:
                 self._record_primary_bookmark(database, bookmark or "", loop.time())
                 self._record_health(database, route.primary.actor, ActorHealth(bookmark is not None, 0.0))
         await asyncio.gather(*(self._poll_replica(route, one) for one in route.replicas if not one.host))
 
     async def _poll_replica(self, route: RouteEntry, replica: ActorPlacement) -> None:
-        actor, bookmark = replica.actor, await self._fetch_bookmark(replica.actor)
-        if (database := self._find_database_if_actors_unmoved(route, replica)) is None:
+        actor, bookmark = replica.actor, await self._fetch_actor_bookmark(replica.actor)
+        if (database := self._find_database_if_route_current(route, replica)) is None:
             return
         silences = self._missed_poll_count_by_actor.pop(actor, 0) + 1
         if bookmark is not None:
@@ -264,11 +267,11 @@ class HealthMonitor:
         else:  # followers and clients report a silent primary, but only this watch notices a silent replica
             await self._peer_actor_client.report_unresponsive_replica(actor)
 
-    def _find_database_if_actors_unmoved(
+    def _find_database_if_route_current(
         self, route: RouteEntry, copy: ActorPlacement
     ) -> _WatchedDatabase | None:
         """Return the route's database, or None if the primary or replica moved or was removed during the poll."""
-        found = self._databases.get(route.name)
+        found = self._watched_databases.get(route.name)
         is_same = (
             found
             and found.route.database_id == route.database_id
@@ -276,11 +279,14 @@ class HealthMonitor:
         )
         return found if is_same else None
 
-    async def _fetch_bookmark(self, actor: str) -> str | None:
+    async def _fetch_actor_bookmark(self, actor: str) -> str | None:
         try:
             return (
                 await make_actor_proxy(
-                    CommonActorMethods, self._peer_actor_client.call, actor, limits.STATUS_TIMEOUT_SECONDS
+                    CommonActorMethods,
+                    self._peer_actor_client.call,
+                    actor,
+                    limits.ACTOR_STATUS_TIMEOUT_SECONDS,
                 ).status()
             ).bookmark
         except Error:

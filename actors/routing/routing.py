@@ -26,10 +26,10 @@ class Routing:
     def __init__(self, environment: RoutingEnvironment) -> None:
         self._environment = environment
         self._routes: dict[str, RouteEntry] = {}
-        self._table_version, self._pickled_policy = 0, b""
+        self._routing_table_version, self._pickled_policy = 0, b""
         self._subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
-            environment.peers, self._subscriptions.notify, self._subscriptions.notify_all
+            environment.peers, self._subscriptions.notify_route_changes, self._subscriptions.notify_all
         )
         loop = asyncio.get_running_loop()
         self._policy_load_task, self._health_monitor_task = (
@@ -44,11 +44,14 @@ class Routing:
 
     async def publish(self, table: RoutingTable) -> None:
         """Apply a routing table from the registry. Ignore an older table, and a delta based on another version."""
-        if table.version <= self._table_version or table.base_version not in (0, self._table_version):
+        if table.version <= self._routing_table_version or table.base_version not in (
+            0,
+            self._routing_table_version,
+        ):
             return
-        if not self._table_version:
+        if not self._routing_table_version:
             self._subscriptions.notify_all(routes=True)
-        self._table_version = table.version
+        self._routing_table_version = table.version
         gone = (
             table.removed_databases
             if table.base_version
@@ -57,15 +60,15 @@ class Routing:
         changed = [name for name, route in table.routes.items() if self._routes.get(name) != route]
         for name in changed:
             self._routes[name] = table.routes[name]
-            self._health_monitor.watch_route(table.routes[name])
+            self._health_monitor.watch_actors_in_route(table.routes[name])
         removed = [name for name in gone if self._routes.pop(name, None) is not None]
         for name in removed:
             self._health_monitor.forget_database(name)
-        self._subscriptions.notify((*changed, *removed))
+        self._subscriptions.notify_route_changes((*changed, *removed))
 
     async def published(self) -> int:
         """Return the version of the last routing table received from the registry, or 0 if none has arrived."""
-        return self._table_version
+        return self._routing_table_version
 
     async def set_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy and send it to every client. b"" selects the default."""
@@ -87,7 +90,7 @@ class Routing:
 
     async def endpoint_of(self, actor: str) -> Endpoint:
         """Return where an actor listens, for a process that cannot look the actor up because Ray's head is down."""
-        return await self._environment.peers.request_endpoint(actor)
+        return await self._environment.peers.ask_actor_for_endpoint(actor)
 
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
@@ -101,11 +104,11 @@ class Routing:
         An unknown subscription is replaced by an empty one, and the response is immediate.
         """
         await asyncio.shield(self._policy_load_task)
-        subscriber = self._subscriptions.record_poll(subscription)
+        subscriber = self._subscriptions.renew_or_create_subscription(subscription)
         await subscriber.wait_for_change(version)
         names = subscriber.take_changed_databases(version)
         # Before the first table, a missing route says nothing about the database.
-        routes = {name: self._routes.get(name) for name in names} if self._table_version else {}
+        routes = {name: self._routes.get(name) for name in names} if self._routing_table_version else {}
         actors = (copy.actor for route in routes.values() if route for copy in replicas_and_primary(route))
         health = {
             actor: self._health_monitor.health_by_actor[actor]

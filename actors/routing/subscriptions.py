@@ -10,7 +10,7 @@ from typing import Final
 
 from raylite.actors.platform.machine import token_hex
 from raylite.policies import limits
-from raylite.policies.routes import MAX_ROUTES_PER_CLIENT
+from raylite.policies.routes import MAX_CACHED_ROUTES_PER_CLIENT
 
 MAX_SUBSCRIPTIONS: Final = 10_000
 """The number of clients that the routing actor tracks at most. A client that was dropped subscribes again."""
@@ -72,7 +72,7 @@ class ClientRouteSubscriptions:
         self._by_id: OrderedDict[str, ClientRouteSubscription] = OrderedDict()
         self._by_database: dict[str, dict[str, ClientRouteSubscription]] = {}
 
-    def record_poll(self, subscription_id: str) -> ClientRouteSubscription:
+    def renew_or_create_subscription(self, subscription_id: str) -> ClientRouteSubscription:
         """Renew and return a polling client's subscription, or a new one if the id is unknown.
 
         Also drop the subscriptions that have expired.
@@ -99,12 +99,15 @@ class ClientRouteSubscriptions:
         subscriber.last_subscribe_request_number = sequence
         self._remove_databases(subscriber, remove)
         for name in add:
-            if name in subscriber.database_names or len(subscriber.database_names) < MAX_ROUTES_PER_CLIENT:
+            if (
+                name in subscriber.database_names
+                or len(subscriber.database_names) < MAX_CACHED_ROUTES_PER_CLIENT
+            ):
                 subscriber.database_names[name] = subscriber.changed_databases[name] = None
                 self._by_database.setdefault(name, {})[subscriber.id] = subscriber
                 subscriber.has_changes_event.set()
 
-    def notify(self, names: Iterable[str]) -> None:
+    def notify_route_changes(self, names: Iterable[str]) -> None:
         """Mark these databases as changed, and end the long polls of the clients that subscribe to them."""
         for name in names:
             for one in self._by_database.get(name, {}).values():

@@ -49,7 +49,7 @@ class CursorManager:
         folder: Where the batches are stored. The actor empties it when it restarts.
         config: The system's settings.
         statistics: Counts the later batches.
-        on_corrupt: Called if a statement finds the database file corrupt after its first response.
+        on_database_corrupt: Called if a statement finds the database file corrupt after its first response.
     """
 
     def __init__(
@@ -58,10 +58,10 @@ class CursorManager:
         folder: Path,
         config: Config,
         statistics: CursorStatistics,
-        on_corrupt: Callable[[Corrupt], None],
+        on_database_corrupt: Callable[[Corrupt], None],
     ) -> None:
-        self.database_name, self.spool_folder, self.config = database, folder, config
-        self.statistics, self.on_corrupt = statistics, on_corrupt
+        self.database_name, self.batch_file_folder, self.config = database, folder, config
+        self.statistics, self.on_database_corrupt = statistics, on_database_corrupt
         self.loop = asyncio.get_running_loop()
         self._cursors_by_id: dict[str, Cursor] = {}  # threads add to it, so read it through a copy
         self._is_stopped = False
@@ -131,7 +131,7 @@ class CursorManager:
         """Forget a cursor whose files are deleted."""
         del self._cursors_by_id[cursor.id]
 
-    def check_spool_space(self, size_bytes: int) -> None:
+    def check_disk_space_for_batch(self, size_bytes: int) -> None:
         """Raise if storing another batch would exceed the disk space for cursors. The statement's thread calls this.
 
         A database takes at most half of the free space, which leaves space for its neighbours and for the followers.
@@ -141,17 +141,17 @@ class CursorManager:
             what = f"the unread rows in the cursors of database {self.database_name!r}"
             advice = "Close the cursors that are not needed, or select fewer rows in each query."
             raise LimitExceeded(what, unread, limits.CURSOR_BYTES, "bytes", advice)
-        self.spool_folder.mkdir(exist_ok=True)
-        free = shutil.disk_usage(self.spool_folder).free
+        self.batch_file_folder.mkdir(exist_ok=True)
+        free = shutil.disk_usage(self.batch_file_folder).free
         if free < unread + limits.CURSOR_FREE_BYTES:
             reason = f"cursors hold {unread:,} bytes of unread rows, and only {free:,} bytes are free"
-            raise StorageFull(str(self.spool_folder), reason)
+            raise StorageFull(str(self.batch_file_folder), reason)
 
 
 class Cursor:
     """A server-side cursor: the result of one query, spooled to files in batches for the client to fetch.
 
-    The statement's thread calls `run_and_spool` and the methods of `ResultBatchSink`. The event loop calls the others.
+    The statement's thread calls `execute_and_spool_batches` and the methods of `ResultBatchSink`. The event loop calls the others.
 
     Attributes:
         id: Identifies the cursor, or "" before it opens.
@@ -177,7 +177,7 @@ class Cursor:
     _discarded_batch_count = _released_bytes = _active_fetches = 0
 
     def __init__(self, cursors: CursorManager, query: Query) -> None:
-        self._manager, self.query = cursors, query
+        self._cursor_manager, self.query = cursors, query
 
     @property
     def has_started(self) -> bool:
@@ -201,7 +201,9 @@ class Cursor:
 
     # The statement's thread
 
-    def run_and_spool(self, execute: Callable[[ResultBatchSink], ExecutionResult]) -> ExecutionResult:
+    def execute_and_spool_batches(
+        self, execute: Callable[[ResultBatchSink], ExecutionResult]
+    ) -> ExecutionResult:
         """Run the statement and spool later batches. Return the first batch, with the cursor's id if more follow."""
         execution = None
         try:
@@ -216,9 +218,9 @@ class Cursor:
     def check_free_space(self, size_bytes: int) -> None:
         """Raise if there is not enough disk space for a batch of this size."""
         try:
-            self._manager.check_spool_space(size_bytes)
+            self._cursor_manager.check_disk_space_for_batch(size_bytes)
         except OSError as error:
-            raise self._translate_disk_error(error, self._manager.spool_folder) from error
+            raise self._translate_disk_error(error, self._cursor_manager.batch_file_folder) from error
 
     def start(self, first: Rows) -> float | None:
         """Open the cursor, and pass the first batch of rows to `send_first_batch` if that is set.
@@ -229,13 +231,13 @@ class Cursor:
         self._batch_sizes: list[int] = []
         self._changed = asyncio.Event()
         self.id, self.opened_at = token_hex(_CURSOR_ID_BYTES), boottime()
-        self._manager.add(self)
+        self._cursor_manager.add(self)
         if self.send_first_batch is None:
             return None
         self.send_first_batch(ExecutionResult([first], False, cursor_id=self.id))
         self._first_response_meta = first.meta
         self._call_on_event_loop(self.restart_expiry_timer)
-        return self._manager.config.max_query_seconds
+        return self._cursor_manager.config.max_query_seconds
 
     def add(self, rows: list[Row], *, is_last: bool) -> None:
         """Write the next batch of rows to its file."""
@@ -252,16 +254,16 @@ class Cursor:
         if is_last:  # it is published only when the statement has ended without an error
             self._last_batch_bytes = len(data)
         else:
-            self._call_on_event_loop(self._publish_batch, len(data))
+            self._call_on_event_loop(self._make_batch_fetchable, len(data))
 
     def raise_if_closed(self) -> None:
         """Raise `CursorLost` if the cursor is closed."""
         if self.is_closed:
-            raise CursorLost(self._manager.database_name, _CURSOR_LOST_REASON)
+            raise CursorLost(self._cursor_manager.database_name, _CURSOR_LOST_REASON)
 
     def _call_on_event_loop(self, callback: Callable[..., None], *arguments: object) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            self._manager.loop.call_soon_threadsafe(callback, *arguments)
+            self._cursor_manager.loop.call_soon_threadsafe(callback, *arguments)
 
     # The event loop
 
@@ -270,7 +272,7 @@ class Cursor:
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
         if not self.is_closed:
-            self._expiry_timer = self._manager.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
+            self._expiry_timer = self._cursor_manager.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
 
     async def fetch(self, batch: int) -> CursorBatch | None:
         """Return the batch with this number and delete the earlier ones. Return None if it is not ready in time."""
@@ -287,7 +289,7 @@ class Cursor:
         if batch >= len(self._batch_sizes) and not self._has_statement_ended:
             return None
         if not self._discarded_batch_count <= batch < len(self._batch_sizes):
-            raise CursorLost(self._manager.database_name, "the client fetched a batch out of order")
+            raise CursorLost(self._cursor_manager.database_name, "the client fetched a batch out of order")
         released = range(self._discarded_batch_count, batch)
         self._discarded_batch_count, self._released_bytes = (
             batch,
@@ -311,18 +313,18 @@ class Cursor:
         self.restart_expiry_timer()
         self._changed.set()
         if self._has_statement_ended:
-            self._batch_removal_task = self._manager.loop.create_task(
+            self._batch_removal_task = self._cursor_manager.loop.create_task(
                 self._remove_batches(self._batch_removal_task, forget=True)
             )
 
-    def _publish_batch(self, size_bytes: int) -> None:
+    def _make_batch_fetchable(self, size_bytes: int) -> None:
         self._batch_sizes.append(size_bytes)
         self._changed.set()
 
     def _on_statement_ended(self, execution: ExecutionResult | None) -> None:
-        cursors = self._manager
+        cursors = self._cursor_manager
         if execution is not None and execution.results and execution.error is None:
-            self._publish_batch(self._last_batch_bytes)
+            self._make_batch_fetchable(self._last_batch_bytes)
             self._record_statistics(execution.results[0])
         else:
             self._error = (execution and execution.error) or CursorLost(
@@ -340,12 +342,12 @@ class Cursor:
                 self._remove_batches(None, forget=self.is_closed)
             )
         if isinstance(self._error, Corrupt) and self._first_response_meta is not None:
-            cursors.on_corrupt(self._error)
+            cursors.on_database_corrupt(self._error)
 
     def _record_statistics(self, first: Rows) -> None:
         final, reported = first.meta, self._first_response_meta or first.meta
         rows_read = max(final.rows_read, len(first.rows) + self._spooled_row_count) if final.rows_read else 0
-        self._manager.statistics.record_rows_after_first_batch(
+        self._cursor_manager.statistics.record_rows_after_first_batch(
             self.query.statements[0].sql,
             self._spooled_row_count,
             rows_read - (reported.rows_read or 0),
@@ -361,12 +363,12 @@ class Cursor:
         await threads.run_in_thread(self._delete_batch_files, batches)
         self._released_bytes = self._stored_bytes
         if forget:
-            self._manager.remove(self)
+            self._cursor_manager.remove(self)
 
     # Files
 
     def _batch_path(self, batch: int) -> Path:
-        return self._manager.spool_folder / f"cursor-{self.id}-{batch}"
+        return self._cursor_manager.batch_file_folder / f"cursor-{self.id}-{batch}"
 
     def _read_batch_file(self, batch: int, released: Iterable[int]) -> bytes:
         self._delete_batch_files(released)
@@ -381,5 +383,5 @@ class Cursor:
         if is_disk_full(error):
             return StorageFull(str(path), describe_exception(error, str(path)))
         return CursorLost(
-            self._manager.database_name, f"temporary storage failed: {describe_exception(error)}"
+            self._cursor_manager.database_name, f"temporary storage failed: {describe_exception(error)}"
         )

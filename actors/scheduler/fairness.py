@@ -11,7 +11,7 @@ from raylite.policies.errors import Overloaded
 
 MAX_HOST_QUERIES_IN_FLIGHT: Final = 16_384
 """The most queries in flight in one host. Half of the limit is reserved for databases with few queries in flight."""
-RESERVED_QUERIES_PER_DATABASE: Final = 8
+RESERVED_QUERY_SLOTS_PER_DATABASE: Final = 8
 """Queries that a hosted database may have in flight even when its host has used half of `MAX_HOST_QUERIES_IN_FLIGHT`.
 
 The reserved half is enough for 1,000 databases.
@@ -35,11 +35,11 @@ class AdmissionControl:
     def __init__(self, limit: int) -> None:
         self._max_queries_in_flight, self.queries_in_flight = limit, 0
 
-    def check_capacity(self, database: str, own: int) -> None:
+    def raise_if_too_many_queries(self, database: str, own: int) -> None:
         """Raise `Overloaded` if a database may not start another query. `own` counts its queries in flight."""
         limit = (
             self._max_queries_in_flight
-            if own < RESERVED_QUERIES_PER_DATABASE
+            if own < RESERVED_QUERY_SLOTS_PER_DATABASE
             else self._max_queries_in_flight // 2
         )
         if self.queries_in_flight >= limit:
@@ -59,20 +59,20 @@ class FairSemaphore:
     """
 
     def __init__(self, limit: int, further_limit: int) -> None:
-        self._slot_count, self._slots_usable_by_existing_holders = limit, further_limit
+        self._total_slot_count, self._used_slot_limit_for_extra_grants = limit, further_limit
         self._slot_counts_by_holder: dict[SlotAvailableCallback, int] = {}
         self._used_slots = 0
-        self._waiting_holders: dict[SlotAvailableCallback, None] = {}
-        self._holders_with_reserved_slot: set[SlotAvailableCallback] = set()
+        self._waiter_callbacks: dict[SlotAvailableCallback, None] = {}
+        self._waiters_with_reserved_slot: set[SlotAvailableCallback] = set()
 
     def try_acquire(self, holder: SlotAvailableCallback) -> bool:
         """Take a slot and return True, or return False and call `holder` later, when a slot is reserved for it."""
-        if holder in self._holders_with_reserved_slot:
-            self._holders_with_reserved_slot.remove(holder)
+        if holder in self._waiters_with_reserved_slot:
+            self._waiters_with_reserved_slot.remove(holder)
         elif self._has_free_slot(holder):
             self._grant_slot(holder)
         else:
-            self._waiting_holders[holder] = None
+            self._waiter_callbacks[holder] = None
             return False
         return True
 
@@ -81,39 +81,39 @@ class FairSemaphore:
         self._used_slots -= 1
         if remaining := self._slot_counts_by_holder.pop(holder) - 1:
             self._slot_counts_by_holder[holder] = remaining
-        while self._waiting_holders:
+        while self._waiter_callbacks:
             first = next(
-                (one for one in self._waiting_holders if one not in self._slot_counts_by_holder), None
+                (one for one in self._waiter_callbacks if one not in self._slot_counts_by_holder), None
             )
             first = first or next(
-                (one for one in self._waiting_holders if one not in self._holders_with_reserved_slot), None
+                (one for one in self._waiter_callbacks if one not in self._waiters_with_reserved_slot), None
             )
             if first is None or not self._has_free_slot(first):
                 break
             self._grant_slot(first)
-            self._holders_with_reserved_slot.add(first)
-            asyncio.get_running_loop().call_soon(self._offer_slot, first)
+            self._waiters_with_reserved_slot.add(first)
+            asyncio.get_running_loop().call_soon(self._notify_waiter_of_reserved_slot, first)
 
     def cancel_wait(self, holder: SlotAvailableCallback) -> None:
         """Stop waiting for a slot."""
-        self._waiting_holders.pop(holder, None)
+        self._waiter_callbacks.pop(holder, None)
 
     def _has_free_slot(self, holder: SlotAvailableCallback) -> bool:
         return self._used_slots < (
-            self._slots_usable_by_existing_holders
+            self._used_slot_limit_for_extra_grants
             if holder in self._slot_counts_by_holder
-            else self._slot_count
+            else self._total_slot_count
         )
 
     def _grant_slot(self, holder: SlotAvailableCallback) -> None:
-        self._waiting_holders.pop(holder, None)
+        self._waiter_callbacks.pop(holder, None)
         self._slot_counts_by_holder[holder] = self._slot_counts_by_holder.get(holder, 0) + 1
         self._used_slots += 1
 
-    def _offer_slot(self, holder: SlotAvailableCallback) -> None:
+    def _notify_waiter_of_reserved_slot(self, holder: SlotAvailableCallback) -> None:
         try:
             holder()
         finally:
-            if holder in self._holders_with_reserved_slot:  # its request has timed out
-                self._holders_with_reserved_slot.remove(holder)
+            if holder in self._waiters_with_reserved_slot:  # its request has timed out
+                self._waiters_with_reserved_slot.remove(holder)
                 self.release(holder)

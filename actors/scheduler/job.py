@@ -14,7 +14,7 @@ JOB_CHECK_INTERVAL_SECONDS: Final = 0.01
 """Interval at which the event loop checks the jobs on worker threads, for example for timeouts."""
 STUCK_JOB_CHECK_INTERVAL_SECONDS: Final = 0.25
 """Interval at which the event loop checks a job that cannot be stopped."""
-_FIRST_CONDITION_POLL_SECONDS: Final = 0.001
+_INITIAL_POLL_INTERVAL_SECONDS: Final = 0.001
 
 
 class ThreadJob(Generic[ResultT]):
@@ -22,7 +22,7 @@ class ThreadJob(Generic[ResultT]):
 
     Attributes:
         on_done: Called on the loop with the finished job.
-        periodic_check: Called on the loop every `JOB_CHECK_INTERVAL_SECONDS` while the job runs.
+        watchdog_callback: Called on the loop every `JOB_CHECK_INTERVAL_SECONDS` while the job runs.
         completion_lock: A lock that the thread releases when the function has returned.
         must_wake_event_loop_when_done: Whether the thread must wake the loop, because the loop does not block on
             `completion_lock`.
@@ -35,7 +35,7 @@ class ThreadJob(Generic[ResultT]):
         "completion_lock",
         "must_wake_event_loop_when_done",
         "on_done",
-        "periodic_check",
+        "watchdog_callback",
     )
 
     def __init__(
@@ -44,9 +44,9 @@ class ThreadJob(Generic[ResultT]):
         done: Callable[[ThreadJob[ResultT]], None],
         watch: Callable[[], None] | None,
     ) -> None:
-        self._function, self.on_done, self.periodic_check = function, done, watch
+        self._function, self.on_done, self.watchdog_callback = function, done, watch
         self._error: BaseException | None = None
-        self.completion_lock = machine.current_machine.new_wakeup_lock()
+        self.completion_lock = machine.current_machine.new_acquired_lock()
         self.must_wake_event_loop_when_done = False
 
     def run(self) -> None:
@@ -65,7 +65,7 @@ class ThreadJob(Generic[ResultT]):
 
 async def wait_until(condition: Callable[[], object]) -> None:
     """Poll a condition at growing intervals, so that a wait for a stuck thread costs little."""
-    pause = _FIRST_CONDITION_POLL_SECONDS
+    pause = _INITIAL_POLL_INTERVAL_SECONDS
     while not condition():
         await asyncio.sleep(pause)
         pause = min(1.5 * pause, STUCK_JOB_CHECK_INTERVAL_SECONDS)

@@ -41,7 +41,7 @@ HOST_RESULT_MEMORY_HEADROOM_BYTES: Final = 64 << 20
 """Memory that a host allows for query results, in addition to one result of the largest permitted size."""
 _ROW_OVERHEAD_BYTES: Final = 64
 """The memory that Python needs for a row beyond its encoded size."""
-_HEAP_DIVISOR_FOR_MIN_QUERY_TO_ABORT: Final = 32
+_MIN_ABORTABLE_HEAP_SHARE_DIVISOR: Final = 32
 """A query is stopped to free memory only if it uses at least the heap limit divided by this number."""
 _MIN_MEMORY_CHECKS_BEFORE_ABORT: Final = 3
 """The number of memory checks that must measure a query before it is stopped in favour of other queries.
@@ -61,8 +61,8 @@ class QueryMemoryMeter:
         attributed_heap_bytes: The growth of the heap that is attributed to the query.
         memory_pressure_check_count: How many periodic checks measured the query while the heap was under pressure.
         is_paused: Whether the query's thread is paused, because queries run one at a time under memory pressure.
-        is_paused_until_next_check: Whether the query stays paused until the next check.
-        overlapped_other_query: Whether another query ran at the same time.
+        is_paused_until_next_memory_check: Whether the query stays paused until the next check.
+        ran_alongside_other_query: Whether another query ran at the same time.
         heap_bytes_when_aborted: The heap's size when the query was aborted for using the most memory, or 0.
     """
 
@@ -70,7 +70,7 @@ class QueryMemoryMeter:
         self.deadline, self.result_limits = deadline, results
         self.heap_bytes_at_start = apsw.memory_used()
         self.attributed_heap_bytes = self.memory_pressure_check_count = self.heap_bytes_when_aborted = 0
-        self.is_paused = self.is_paused_until_next_check = self.overlapped_other_query = False
+        self.is_paused = self.is_paused_until_next_memory_check = self.ran_alongside_other_query = False
 
     @property
     def result_bytes(self) -> int:
@@ -117,7 +117,7 @@ class SharedMemoryBudget(MemoryBudget):
     def __init__(self, config: Config) -> None:
         heap = config.sqlite_heap_bytes
         self._heap_pressure_threshold_bytes, self._heap_abort_threshold_bytes = heap // 2, heap * 3 // 4
-        self._min_query_bytes_to_abort = heap // _HEAP_DIVISOR_FOR_MIN_QUERY_TO_ABORT
+        self._min_abortable_query_heap_bytes = heap // _MIN_ABORTABLE_HEAP_SHARE_DIVISOR
         # Whatever the settings are, raylite's own queries must be able to return a row of the largest size.
         self._max_result_bytes = (
             max(config.result_bytes, limits.ROW_BYTES)
@@ -129,8 +129,8 @@ class SharedMemoryBudget(MemoryBudget):
         ] = {}  # threads change it, so read it through a copy
         self._meter_of_query_allowed_to_run: QueryMemoryMeter | None = None
         self._aborted_query_meter: QueryMemoryMeter | None = None
-        self._memory_release_deadline = 0.0
-        self._last_heap_used_bytes = self._round_robin_counter = self._started_query_count = 0
+        self._aborted_query_wait_deadline = 0.0
+        self._last_heap_used_bytes = self._query_round_robin_index = self._started_query_count = 0
         apsw.hard_heap_limit(heap)
         apsw.soft_heap_limit(heap // 4)
 
@@ -175,10 +175,10 @@ class SharedMemoryBudget(MemoryBudget):
     def track_usage(self, engine: Engine) -> Generator[QueryMemoryMeter]:
         """Meter the memory that one connection uses until the block exits."""
         deadline = engine.deadline
-        while self._aborted_query_meter is not None and boottime() < self._memory_release_deadline:
+        while self._aborted_query_meter is not None and boottime() < self._aborted_query_wait_deadline:
             machine.current_machine.sleep(_MEMORY_POLL_SECONDS)
         meter = QueryMemoryMeter(deadline, engine.result_limits)
-        meter.overlapped_other_query = bool(self._running_query_meters)
+        meter.ran_alongside_other_query = bool(self._running_query_meters)
         self._started_query_count += 1
         started, self._running_query_meters[meter] = self._started_query_count, None
         deadline.pause_under_memory_pressure = lambda: self._pause_while_other_query_runs(meter)
@@ -187,17 +187,17 @@ class SharedMemoryBudget(MemoryBudget):
         finally:
             deadline.pause_under_memory_pressure = None
             del self._running_query_meters[meter]
-            meter.overlapped_other_query = (
-                meter.overlapped_other_query or self._started_query_count != started
+            meter.ran_alongside_other_query = (
+                meter.ran_alongside_other_query or self._started_query_count != started
             )
             if self._aborted_query_meter is meter:
                 self._aborted_query_meter = None
 
     def _should_retry_after_out_of_memory(self, meter: QueryMemoryMeter, seconds: float) -> bool:
         """Return whether a query that lacked memory should run again. If so, wait up to `seconds` for memory."""
-        if not meter.overlapped_other_query:
+        if not meter.ran_alongside_other_query:
             return False
-        if meter.heap_bytes_when_aborted - apsw.memory_used() >= self._min_query_bytes_to_abort:
+        if meter.heap_bytes_when_aborted - apsw.memory_used() >= self._min_abortable_query_heap_bytes:
             return False  # stopping it freed the memory
         self._wait_for_memory_pressure_to_end(seconds)
         return True
@@ -205,7 +205,7 @@ class SharedMemoryBudget(MemoryBudget):
     def _is_heap_held_by_other_queries(self, meter: QueryMemoryMeter) -> bool:
         """Return whether the heap is still under pressure after a failed query has freed its own memory."""
         return (
-            meter.overlapped_other_query
+            meter.ran_alongside_other_query
             and not meter.heap_bytes_when_aborted
             and apsw.memory_used() >= self._heap_pressure_threshold_bytes
         )
@@ -233,7 +233,7 @@ class SharedMemoryBudget(MemoryBudget):
                 (
                     meter.attributed_heap_bytes,
                     meter.memory_pressure_check_count,
-                    meter.is_paused_until_next_check,
+                    meter.is_paused_until_next_memory_check,
                 ) = (
                     0,
                     0,
@@ -241,31 +241,31 @@ class SharedMemoryBudget(MemoryBudget):
                 )
                 meter.heap_bytes_at_start = used
             return
-        self._round_robin_counter += 1
-        self._meter_of_query_allowed_to_run = meters[self._round_robin_counter % len(meters)]
+        self._query_round_robin_index += 1
+        self._meter_of_query_allowed_to_run = meters[self._query_round_robin_index % len(meters)]
         for meter in meters:
-            if not meter.is_paused_until_next_check:
+            if not meter.is_paused_until_next_memory_check:
                 growth = used - (before if meter.memory_pressure_check_count else meter.heap_bytes_at_start)
                 meter.attributed_heap_bytes = max(0, meter.attributed_heap_bytes + growth)
             meter.memory_pressure_check_count += 1
-            meter.is_paused_until_next_check = (
+            meter.is_paused_until_next_memory_check = (
                 meter.is_paused and meter is not self._meter_of_query_allowed_to_run
             )
         if used >= self._heap_abort_threshold_bytes:
             self._abort_largest_query(meters, used)
 
     def _abort_largest_query(self, meters: list[QueryMemoryMeter], used: int) -> None:
-        if self._aborted_query_meter in meters and boottime() < self._memory_release_deadline:
+        if self._aborted_query_meter in meters and boottime() < self._aborted_query_wait_deadline:
             return
         # Of equal charges the newest query's counts, because it loses least if it has to run again.
         running = [one for one in reversed(meters) if not one.heap_bytes_when_aborted]
         largest = max(running, key=lambda one: one.attributed_heap_bytes, default=None)
-        if largest is None or largest.attributed_heap_bytes < self._min_query_bytes_to_abort:
+        if largest is None or largest.attributed_heap_bytes < self._min_abortable_query_heap_bytes:
             return
         if len(meters) > 1 and largest.memory_pressure_check_count < _MIN_MEMORY_CHECKS_BEFORE_ABORT:
             return
         largest.heap_bytes_when_aborted = used
-        self._aborted_query_meter, self._memory_release_deadline = (
+        self._aborted_query_meter, self._aborted_query_wait_deadline = (
             largest,
             boottime() + _MEMORY_RELEASE_WAIT_SECONDS,
         )
@@ -274,7 +274,9 @@ class SharedMemoryBudget(MemoryBudget):
             self._aborted_query_meter = None
 
     def _enforce_result_memory_limit(self, meters: list[QueryMemoryMeter]) -> None:
-        running = [one for one in meters if one.deadline.stop_error is None and one.deadline.is_running]
+        running = [
+            one for one in meters if one.deadline.interruption_error is None and one.deadline.is_running
+        ]
         if sum(one.result_bytes for one in running) > self._max_result_bytes:
             what = (
                 f"the results of the queries in this database's host exceed {self._max_result_bytes:,} bytes, "
@@ -294,7 +296,7 @@ class SharedMemoryBudget(MemoryBudget):
             and (turn := self._meter_of_query_allowed_to_run) is not meter
             and turn in self._running_query_meters
         ):
-            if deadline.stop_error is not None or boottime() > deadline.ends_at:
+            if deadline.interruption_error is not None or boottime() > deadline.ends_at:
                 break
             meter.is_paused = True
             machine.current_machine.sleep(_MEMORY_POLL_SECONDS)

@@ -12,7 +12,7 @@ from raylite.policies.config import Config
 from raylite.policies.query import Query
 
 
-def read_past_state(
+def run_time_travel_query(
     path: Path,
     query: Query,
     seconds: float,
@@ -24,4 +24,4 @@ def read_past_state(
     with closing(Engine.open_immutable_reader(path, config, extensions)) as engine:
         if cursor is None:
             return engine.execute(query, seconds)
-        return cursor.run_and_spool(lambda sink: engine.execute(query, seconds, sink=sink))
+        return cursor.execute_and_spool_batches(lambda sink: engine.execute(query, seconds, sink=sink))

@@ -20,7 +20,7 @@ from raylite.actors.scheduler.request import (
     RequestQueue,
     ScheduledRequest,
 )
-from raylite.actors.scheduler.subprocess_protocol import DatabaseFile, extension_names
+from raylite.actors.scheduler.subprocess_protocol import DatabaseFile, extension_import_paths
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.scheduler.watchdog import interrupt_overdue_statement
 from raylite.actors.scheduler.workers import DatabaseWorkers
@@ -34,15 +34,15 @@ from raylite.policies.errors import Corrupt, Error, Overloaded, Unreachable
 from raylite.policies.query import Query
 from raylite.policies.sql.hints import FastStatementCache
 
-ReadResult = tuple[ExecutionResult, Bookmark]
+ReadResultWithLogPosition = tuple[ExecutionResult, Bookmark]
 """The result of a read, and a log position at or after the newest commit that the read saw."""
 WriterChangeCounters = tuple[int, int, int]
 
 
-class ReadSource(Protocol):
+class DatabaseStateProvider(Protocol):
     """The state of a primary's or replica's database file that a `ReadPool` needs to run reads on it."""
 
-    def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
+    def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
         """Return a log position that covers every commit that a finished read has seen.
 
         A worker thread may block here.
@@ -134,13 +134,13 @@ class ReadPool:
         path: str,
         config: Config,
         workers: DatabaseWorkers,
-        source: ReadSource,
+        source: DatabaseStateProvider,
         sink: ReadOutcomeHandler,
         *,
         on_primary: bool,
         extensions: ExtensionFactories,
     ) -> None:
-        self._database_name, self._workers, self._read_source, self._outcome_handler = (
+        self._database_name, self._workers, self._database_state_provider, self._outcome_handler = (
             name,
             workers,
             source,
@@ -159,8 +159,8 @@ class ReadPool:
             for _ in range(limits.MAX_CONCURRENT_SLOW_READS)
         ]
         self._free_short_read_connections = [_ReadConnection(open_engine, resources.memory_budget)]
-        self._file, self._subprocess_read_count = (
-            DatabaseFile(os.fsencode(path), on_primary, extension_names(extensions)),
+        self._database_file, self._subprocess_read_count = (
+            DatabaseFile(os.fsencode(path), on_primary, extension_import_paths(extensions)),
             0,
         )
         self._first_attempt_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
@@ -168,7 +168,7 @@ class ReadPool:
         self._subprocess_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
         self._running_reads: dict[_ConnectionOrSubprocessReader, ScheduledRequest] = {}
         self._known_fast_statements = FastStatementCache(exclude_counts=True)
-        self._wal_restart_pause_timer: asyncio.TimerHandle | None = None
+        self._long_read_retry_timer: asyncio.TimerHandle | None = None
         self._is_starting_queued_reads = self._is_closed = False
         workers.add_idle_callback(self._close_connections)
 
@@ -185,7 +185,7 @@ class ReadPool:
             or self._subprocess_read_count > 0
         )
 
-    def try_read_on_event_loop(self, query: Query, seconds: float) -> ReadResult | None:
+    def try_read_on_event_loop(self, query: Query, seconds: float) -> ReadResultWithLogPosition | None:
         """Run a read on the event loop if its SQL was fast before. Return None if the read must be queued instead."""
         if not self._allows_reads_on_event_loop:
             return None
@@ -195,8 +195,13 @@ class ReadPool:
             or not self._known_fast_statements.is_fast(query.statements)
         ):
             return None
-        engine, source = self._free_long_read_connections[-1].engine, self._read_source
-        if engine is None or self._is_closed or not self._workers.may_block_loop or source.is_committing():
+        engine, source = self._free_long_read_connections[-1].engine, self._database_state_provider
+        if (
+            engine is None
+            or self._is_closed
+            or not self._workers.may_block_event_loop
+            or source.is_committing()
+        ):
             return None
         began, engine.is_on_event_loop = boottime(), True
         try:
@@ -211,7 +216,7 @@ class ReadPool:
         return (
             None
             if execution.sql_over_time_budget
-            else (execution, source.wait_for_position_seen_by_reads(began + seconds))
+            else (execution, source.wait_for_max_visible_position(began + seconds))
         )
 
     def submit(self, request: ScheduledRequest) -> None:
@@ -236,8 +241,8 @@ class ReadPool:
     def stop(self) -> None:
         """Reject queued and later reads, and interrupt running reads."""
         self._is_closed = True
-        if self._wal_restart_pause_timer is not None:
-            self._wal_restart_pause_timer.cancel()
+        if self._long_read_retry_timer is not None:
+            self._long_read_retry_timer.cancel()
         self._sql_resources.long_read_slots.cancel_wait(self._start_queued_reads)
         self._sql_resources.subprocess_reader_slots.cancel_wait(self._start_queued_reads)
         for request in (
@@ -252,14 +257,14 @@ class ReadPool:
         self.stop()
         await wait_until(
             lambda: not self._running_reads
-        )  # `_check_running_read` interrupts them, or reports one as stuck
+        )  # `_interrupt_if_overdue_or_closed` interrupts them, or reports one as stuck
         self._close_connections()
 
     def _close_connections(self) -> None:
         for connection in (*self._free_long_read_connections, *self._free_short_read_connections):
             connection.close()
         for reader in self._sql_resources.free_subprocess_readers:
-            reader.close_file(self._file)
+            reader.close_file(self._database_file)
 
     def _start_queued_reads(self) -> None:
         if self._is_starting_queued_reads:
@@ -283,7 +288,7 @@ class ReadPool:
         elif (
             (request := self._first_attempt_read_queue.first())
             and self._free_long_read_connections
-            and not self._read_source.needs_wal_restart()
+            and not self._database_state_provider.needs_wal_restart()
             and self._sql_resources.long_read_slots.try_acquire(self._start_queued_reads)
         ):
             self._first_attempt_read_queue.remove(request)
@@ -306,18 +311,18 @@ class ReadPool:
     def _may_start_long_read(self, request: ScheduledRequest) -> bool:
         """Return whether a slow read may start. It waits at most half of its timeout for the WAL to restart."""
         if (
-            not self._read_source.needs_wal_restart()
+            not self._database_state_provider.needs_wal_restart()
             or boottime() >= (request.arrived_at + request.deadline) / 2
         ):
             return True
-        if self._wal_restart_pause_timer is None:
-            self._wal_restart_pause_timer = asyncio.get_running_loop().call_later(
-                limits.SLOW_QUERY_THRESHOLD_SECONDS, self._end_wal_restart_pause
+        if self._long_read_retry_timer is None:
+            self._long_read_retry_timer = asyncio.get_running_loop().call_later(
+                limits.SLOW_QUERY_THRESHOLD_SECONDS, self._retry_paused_long_reads
             )
         return False
 
-    def _end_wal_restart_pause(self) -> None:
-        self._wal_restart_pause_timer = None
+    def _retry_paused_long_reads(self) -> None:
+        self._long_read_retry_timer = None
         self._start_queued_reads()
 
     def _start_long_read(self, request: ScheduledRequest) -> None:
@@ -325,27 +330,29 @@ class ReadPool:
         execute = (
             connection.execute
             if request.cursor is None
-            else self._make_cursor_executor(request, request.cursor, connection)
+            else self._make_batched_read_function(request, request.cursor, connection)
         )
         self._run_read_on_thread(
             request, connection, execute, partial(self._release_long_read_connection, connection)
         )
 
-    def _make_cursor_executor(
+    def _make_batched_read_function(
         self, request: ScheduledRequest, cursor: Cursor, connection: _ReadConnection
     ) -> Callable[[Query, float, WriterChangeCounters], ExecutionResult]:
         """Return a function that runs a read, and responds with its first batch while the rest goes to the cursor."""
         loop = asyncio.get_running_loop()
 
         def respond(first: ExecutionResult) -> None:
-            position = self._read_source.wait_for_position_seen_by_reads(request.deadline)
+            position = self._database_state_provider.wait_for_max_visible_position(request.deadline)
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._respond_with_first_batch, request, first, position)
 
         def execute(query: Query, seconds: float, counters: WriterChangeCounters) -> ExecutionResult:
             cursor.send_first_batch = respond
             try:
-                return cursor.run_and_spool(partial(connection.execute, query, seconds, counters, math.inf))
+                return cursor.execute_and_spool_batches(
+                    partial(connection.execute, query, seconds, counters, math.inf)
+                )
             finally:
                 cursor.send_first_batch = None
 
@@ -380,7 +387,7 @@ class ReadPool:
             self._subprocess_read_count -= 1
             self._sql_resources.subprocess_reader_slots.release(self._start_queued_reads)
 
-        self._run_read_on_thread(request, reader, partial(reader.execute, file=self._file), release)
+        self._run_read_on_thread(request, reader, partial(reader.execute, file=self._database_file), release)
 
     def _run_read_on_thread(
         self,
@@ -389,13 +396,13 @@ class ReadPool:
         execute: Callable[[Query, float, WriterChangeCounters], ExecutionResult],
         release: Callable[[], None],
     ) -> None:
-        source = self._read_source
+        source = self._database_state_provider
 
-        def read() -> ReadResult:
+        def read() -> ReadResultWithLogPosition:
             execution = execute(request.query, request.deadline - boottime(), source.writer_change_counters())
-            return execution, source.wait_for_position_seen_by_reads(request.deadline)
+            return execution, source.wait_for_max_visible_position(request.deadline)
 
-        def done(job: ThreadJob[ReadResult]) -> None:
+        def done(job: ThreadJob[ReadResultWithLogPosition]) -> None:
             del self._running_reads[reader]
             release()
             if request.cursor is not None and request.cursor.has_sent_first_batch:
@@ -408,10 +415,15 @@ class ReadPool:
         request.apply_event(RequestEvent.START)
         self._running_reads[reader] = request
         self._workers.start_job(
-            read, done, partial(self._check_running_read, reader, request), wait=not request.query.only_reads
+            read,
+            done,
+            partial(self._interrupt_if_overdue_or_closed, reader, request),
+            wait=not request.query.only_reads,
         )
 
-    def _on_read_job_ended(self, request: ScheduledRequest, job: ThreadJob[ReadResult]) -> None:
+    def _on_read_job_ended(
+        self, request: ScheduledRequest, job: ThreadJob[ReadResultWithLogPosition]
+    ) -> None:
         try:
             execution, position = job.result()
         except Error as error:
@@ -434,7 +446,9 @@ class ReadPool:
                 self._known_fast_statements.record_durations(request.query.statements, execution.results)
             self._outcome_handler.on_read_finished(request, execution, position)
 
-    def _check_running_read(self, reader: _ConnectionOrSubprocessReader, request: ScheduledRequest) -> None:
+    def _interrupt_if_overdue_or_closed(
+        self, reader: _ConnectionOrSubprocessReader, request: ScheduledRequest
+    ) -> None:
         if self._is_closed:
             reader.interrupt()
         if (

@@ -40,7 +40,7 @@ _IDLE_CALLBACKS_PER_LOOP_ITERATION: Final = 32
 """The most idle callbacks that one iteration of the event loop calls. Each takes about 0.2 ms."""
 
 
-class IdleDetector:
+class IdleDatabaseDetector:
     """Calls each database's callback once the database has been idle for a while. One timer serves all databases.
 
     Args:
@@ -125,7 +125,7 @@ class SqlResources:
     subprocess_reader_slots: FairSemaphore
     subprocess_readers: tuple[SubprocessReader, ...]
     free_subprocess_readers: list[SubprocessReader]
-    idle_detector: IdleDetector
+    idle_detector: IdleDatabaseDetector
     statement_cache_size: int
     allows_sql_on_event_loop: bool
     stop_timeout_seconds: float
@@ -160,7 +160,7 @@ class SqlResources:
             subprocess_reader_slots=FairSemaphore(len(readers), len(readers)),
             subprocess_readers=readers,
             free_subprocess_readers=[*readers],
-            idle_detector=IdleDetector(None),
+            idle_detector=IdleDatabaseDetector(None),
             statement_cache_size=STATEMENT_CACHE_SIZE,
             allows_sql_on_event_loop=True,
             stop_timeout_seconds=limits.DATABASE_CLOSE_TIMEOUT_SECONDS,
@@ -184,7 +184,7 @@ class SqlResources:
                 crash,
                 slow_jobs=config.host_capacity + MAX_HOST_LONG_READS,
                 blocked_seconds=MAX_HOST_LOOP_BLOCK_SECONDS,
-                skip_wait_after_seconds=limits.WORKER_THREAD_BLOCKING_WAIT_SECONDS,
+                skip_wait_after_seconds=limits.MAX_LOOP_BLOCK_FOR_THREAD_SECONDS,
             ),
             memory_budget=memory,
             admission_control=AdmissionControl(MAX_HOST_QUERIES_IN_FLIGHT),
@@ -192,7 +192,7 @@ class SqlResources:
             subprocess_reader_slots=FairSemaphore(len(readers), limits.MAX_READER_PROCESSES),
             subprocess_readers=readers,
             free_subprocess_readers=[*readers],
-            idle_detector=IdleDetector(IDLE_CACHE_RELEASE_SECONDS),
+            idle_detector=IdleDatabaseDetector(IDLE_CACHE_RELEASE_SECONDS),
             statement_cache_size=HOST_STATEMENT_CACHE_SIZE,
             # Other parameters can make fast SQL slow, and even a short write can wait for the disk. Other databases
             # would wait with it.

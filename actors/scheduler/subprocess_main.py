@@ -18,7 +18,7 @@ from raylite.actors.platform.child import (
     MessageChannel,
     PipeToParent,
     clear_kill_alarm,
-    exit_child,
+    exit_child_process,
     set_kill_alarm,
 )
 from raylite.actors.scheduler.subprocess_protocol import (
@@ -40,7 +40,7 @@ def main(setup_json: str, parent: PipeToParent) -> NoReturn:
     with suppress(ConnectionError, EOFError):
         while parent.wait_for_data(setup.idle_exit_seconds):
             channel.send(server.execute(channel.receive()))
-    exit_child()
+    exit_child_process()
 
 
 class _ReadOnlyQueryServer:

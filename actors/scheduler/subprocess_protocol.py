@@ -30,7 +30,7 @@ class DatabaseFile(msgspec.Struct, frozen=True, array_like=True):
     extensions: tuple[str, ...] = ()
 
 
-def extension_names(extensions: ExtensionFactories) -> tuple[str, ...]:
+def extension_import_paths(extensions: ExtensionFactories) -> tuple[str, ...]:
     """Return the `module:class` names by which a child process imports the SQLite extensions' classes."""
     return tuple(f"{one.__module__}:{one.__qualname__}" for one in extensions)
 

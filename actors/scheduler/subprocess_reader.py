@@ -34,7 +34,7 @@ _KILL_DELAY_AFTER_TIMEOUT_SECONDS: Final = 0.2
 
 Clients wait 0.5 s past the deadline.
 """
-_CHILD_DESCRIPTION: Final = "the process that runs read-only queries"
+_CHILD_NAME_IN_ERRORS: Final = "the process that runs read-only queries"
 _CHILD_MODULE: Final = "raylite.actors.scheduler.subprocess_main"
 
 
@@ -116,14 +116,14 @@ class SubprocessReader:
             status = child.kill()
             if not reused or status != 0:
                 how = f"signal {-status}" if status and status < 0 else f"status {status}"
-                raise Unreachable(_CHILD_DESCRIPTION, f"the process ended unexpectedly with {how}")
+                raise Unreachable(_CHILD_NAME_IN_ERRORS, f"the process ended unexpectedly with {how}")
 
     def _start_child(self) -> ChildProcess:
         setup = ChildProcessSettings(self._config, self._keeps_file_open, CHILD_IDLE_EXIT_SECONDS)
         try:
             return ChildProcess(_CHILD_MODULE, setup, runs_user_code=False)
         except OSError as error:
-            raise Unreachable(_CHILD_DESCRIPTION, f"the process could not be started: {error}") from error
+            raise Unreachable(_CHILD_NAME_IN_ERRORS, f"the process could not be started: {error}") from error
 
     def _send_and_receive(
         self, child: ChildProcess, request: SubprocessReadRequest, seconds: float

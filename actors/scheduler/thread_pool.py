@@ -22,14 +22,14 @@ from raylite.policies import limits
 
 MAX_CONCURRENT_FAST_JOBS: Final = 16
 """The most jobs that run at a time, not counting those that have already run for `SLOW_QUERY_THRESHOLD_SECONDS`."""
-THREAD_IDLE_SECONDS: Final = 5.0
+THREAD_IDLE_EXIT_SECONDS: Final = 5.0
 """Idle time after which a worker thread exits. The exit can come up to twice this time after its last job."""
 
 _ThreadInbox = queue.SimpleQueue[ThreadJob[Any] | None]
 """The queue on which one thread waits for its next job. None ends the thread."""
 
 
-class ThreadPoolTenant:
+class DatabaseJobState:
     """The state that a shared `ThreadPool` keeps for one database.
 
     Attributes:
@@ -61,7 +61,7 @@ class ThreadPool:
         skip_wait_after_seconds: After a job that took longer, the loop does not block for the tenant's next job.
 
     Attributes:
-        may_block_loop: Whether the loop may spend more time on SQL before it handles other events, such as heartbeats.
+        may_block_event_loop: Whether the loop may spend more time on SQL before it handles other events, such as heartbeats.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class ThreadPool:
         blocked_seconds: float,
         skip_wait_after_seconds: float,
     ) -> None:
-        self._thread_name, self._max_threads, self._periodic_check, self._on_crash = (
+        self._thread_name, self._max_threads, self._check_memory_budget, self._on_fatal_error = (
             name,
             slow_jobs + MAX_CONCURRENT_FAST_JOBS,
             check,
@@ -88,23 +88,23 @@ class ThreadPool:
         self._threads: dict[_ThreadInbox, threading.Thread] = {}
         self._stopping_threads: list[threading.Thread] = []
         self._idle_threads: list[tuple[_ThreadInbox, float]] = []
-        self._running_jobs: dict[ThreadJob[Any], tuple[ThreadPoolTenant, _ThreadInbox, float]] = {}
+        self._running_jobs: dict[ThreadJob[Any], tuple[DatabaseJobState, _ThreadInbox, float]] = {}
         self._running_jobs_not_yet_slow: set[ThreadJob[Any]] = set()
-        self._queued_jobs: dict[ThreadPoolTenant, deque[ThreadJob[Any]]] = {}
+        self._queued_jobs: dict[DatabaseJobState, deque[ThreadJob[Any]]] = {}
         self._job_check_timer: asyncio.TimerHandle | None = None
-        self._idle_timer: asyncio.TimerHandle | None = None
+        self._idle_thread_exit_timer: asyncio.TimerHandle | None = None
         self._loop_blocked_seconds = 0.0
         self._is_stopped = self._uses_stuck_job_check_interval = False
-        self.may_block_loop = True
+        self.may_block_event_loop = True
 
     def add_loop_blocked_time(self, seconds: float) -> None:
-        """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_loop` becomes False."""
+        """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_event_loop` becomes False."""
         self._loop_blocked_seconds += seconds
-        if self.may_block_loop and self._loop_blocked_seconds >= self._max_loop_blocked_seconds:
-            self.may_block_loop = False
+        if self.may_block_event_loop and self._loop_blocked_seconds >= self._max_loop_blocked_seconds:
+            self.may_block_event_loop = False
             self._loop.call_soon(self._reset_loop_blocked_time)
 
-    def start_job(self, tenant: ThreadPoolTenant, job: ThreadJob[Any], wait: bool) -> None:
+    def start_job(self, tenant: DatabaseJobState, job: ThreadJob[Any], wait: bool) -> None:
         """Run a job on a worker thread now, or queue it if no thread is free.
 
         With `wait`, block the event loop briefly, which saves a wake-up if the job ends in that time.
@@ -112,14 +112,14 @@ class ThreadPool:
         tenant.unfinished_job_count += 1
         inbox = None if self._queued_jobs else self._take_free_thread()
         job.must_wake_event_loop_when_done = (
-            inbox is None or not (wait and self.may_block_loop) or tenant.was_last_job_slow
+            inbox is None or not (wait and self.may_block_event_loop) or tenant.was_last_job_slow
         )
         if inbox is None:
             self._queued_jobs.setdefault(tenant, deque()).append(job)
         else:
             started_at = self._dispatch_job(tenant, job, inbox)
             if not job.must_wake_event_loop_when_done:
-                has_ended = job.completion_lock.acquire(timeout=limits.WORKER_THREAD_BLOCKING_WAIT_SECONDS)
+                has_ended = job.completion_lock.acquire(timeout=limits.MAX_LOOP_BLOCK_FOR_THREAD_SECONDS)
                 self.add_loop_blocked_time(boottime() - started_at)
                 if has_ended:
                     self._finish_job(job)
@@ -135,8 +135,8 @@ class ThreadPool:
     async def stop(self) -> None:
         """End the idle threads. A thread that is stuck ends with its job. Safe to repeat."""
         self._is_stopped = True
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
+        if self._idle_thread_exit_timer is not None:
+            self._idle_thread_exit_timer.cancel()
         self._stopping_threads += [self._end_thread(inbox) for inbox, _ in self._idle_threads]
         self._idle_threads.clear()
         threads, deadline = self._stopping_threads, boottime() + limits.STUCK_SECONDS
@@ -169,7 +169,7 @@ class ThreadPool:
             return None
         return inbox
 
-    def _dispatch_job(self, tenant: ThreadPoolTenant, job: ThreadJob[Any], inbox: _ThreadInbox) -> float:
+    def _dispatch_job(self, tenant: DatabaseJobState, job: ThreadJob[Any], inbox: _ThreadInbox) -> float:
         """Hand a job to a thread, and return its start time."""
         now = boottime()
         self._running_jobs[job] = tenant, inbox, now
@@ -200,8 +200,10 @@ class ThreadPool:
             self._stopping_threads.append(self._end_thread(inbox))
         else:
             self._idle_threads.append((inbox, now))
-            if self._idle_timer is None:
-                self._idle_timer = self._loop.call_later(THREAD_IDLE_SECONDS, self._end_idle_threads)
+            if self._idle_thread_exit_timer is None:
+                self._idle_thread_exit_timer = self._loop.call_later(
+                    THREAD_IDLE_EXIT_SECONDS, self._end_idle_threads
+                )
         if self._queued_jobs:
             self._start_queued_jobs()
         try:
@@ -214,15 +216,15 @@ class ThreadPool:
         for job, (tenant, _, started_at) in [*self._running_jobs.items()]:
             if started_at <= slow_since:
                 self._running_jobs_not_yet_slow.discard(job)
-            if job.periodic_check is not None and job in self._running_jobs:
+            if job.watchdog_callback is not None and job in self._running_jobs:
                 try:
-                    job.periodic_check()
+                    job.watchdog_callback()
                 except Exception as error:  # noqa: BLE001 - as in `_finish_job`
                     tenant.on_callback_error(error)
         try:
-            self._periodic_check()
+            self._check_memory_budget()
         except Exception as error:  # noqa: BLE001 - as in `_finish_job`
-            self._on_crash(error)
+            self._on_fatal_error(error)
         self._start_queued_jobs()
         if self._running_jobs or self._queued_jobs:
             are_stuck = all(tenant.has_stuck_job for tenant, _, _ in self._running_jobs.values())
@@ -238,16 +240,18 @@ class ThreadPool:
         )
 
     def _end_idle_threads(self) -> None:
-        idle_since = boottime() - THREAD_IDLE_SECONDS
+        idle_since = boottime() - THREAD_IDLE_EXIT_SECONDS
         while self._idle_threads and self._idle_threads[0][1] <= idle_since:
             self._end_thread(self._idle_threads.pop(0)[0])
-        self._idle_timer = None
+        self._idle_thread_exit_timer = None
         if self._idle_threads:
-            self._idle_timer = self._loop.call_later(THREAD_IDLE_SECONDS, self._end_idle_threads)
+            self._idle_thread_exit_timer = self._loop.call_later(
+                THREAD_IDLE_EXIT_SECONDS, self._end_idle_threads
+            )
 
     def _end_thread(self, inbox: _ThreadInbox) -> threading.Thread:
         inbox.put(None)
         return self._threads.pop(inbox)
 
     def _reset_loop_blocked_time(self) -> None:
-        self._loop_blocked_seconds, self.may_block_loop = 0.0, True
+        self._loop_blocked_seconds, self.may_block_event_loop = 0.0, True

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.job import ThreadJob, wait_until
 from raylite.actors.scheduler.resources import SqlResources
-from raylite.actors.scheduler.thread_pool import ThreadPoolTenant
+from raylite.actors.scheduler.thread_pool import DatabaseJobState
 from raylite.policies.errors import Unreachable
 
 ResultT = TypeVar("ResultT")
@@ -31,18 +31,18 @@ class DatabaseWorkers:
 
     def __init__(self, name: str, crash: Callable[[BaseException], None], resources: SqlResources) -> None:
         self._database_name, self.resources = name, resources
-        self._thread_pool, self._thread_pool_tenant = resources.thread_pool, ThreadPoolTenant(crash)
+        self._thread_pool, self._job_state = resources.thread_pool, DatabaseJobState(crash)
         self._loop = asyncio.get_running_loop()
         self._is_stopped = False
         self._idle_callbacks: list[Callable[[], None]] = []
 
     @property
-    def may_block_loop(self) -> bool:
+    def may_block_event_loop(self) -> bool:
         """Whether SQL may block the event loop any longer before the loop handles other events, such as heartbeats."""
-        return self._thread_pool.may_block_loop
+        return self._thread_pool.may_block_event_loop
 
     def add_loop_blocked_time(self, seconds: float) -> None:
-        """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_loop` becomes False."""
+        """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_event_loop` becomes False."""
         self._thread_pool.add_loop_blocked_time(seconds)
 
     def start_job(
@@ -67,7 +67,7 @@ class DatabaseWorkers:
                 "the database is closing", f"the SQLite threads of {self._database_name!r} have stopped"
             )
         self.resources.idle_detector.record_activity(self._on_idle)
-        self._thread_pool.start_job(self._thread_pool_tenant, ThreadJob(function, done, watch), wait)
+        self._thread_pool.start_job(self._job_state, ThreadJob(function, done, watch), wait)
 
     def run_on_event_loop(
         self, function: Callable[[], ResultT], done: Callable[[ThreadJob[ResultT]], None]
@@ -95,7 +95,7 @@ class DatabaseWorkers:
 
     def mark_job_stuck(self) -> None:
         """Record that a job cannot be interrupted, so that the thread pool checks the running jobs less often."""
-        self._thread_pool_tenant.has_stuck_job = True
+        self._job_state.has_stuck_job = True
 
     async def stop(self) -> None:
         """Reject new jobs, and wait for the queued and running jobs to end. Safe to repeat.
@@ -106,20 +106,20 @@ class DatabaseWorkers:
         seconds = self.resources.stop_timeout_seconds
         self._is_stopped, deadline = True, boottime() + seconds
         self.resources.idle_detector.unregister(self._on_idle)
-        await wait_until(lambda: not self._thread_pool_tenant.unfinished_job_count or boottime() > deadline)
-        if self._thread_pool_tenant.unfinished_job_count:
+        await wait_until(lambda: not self._job_state.unfinished_job_count or boottime() > deadline)
+        if self._job_state.unfinished_job_count:
             reason = f"a SQLite thread of {self._database_name!r} did not stop within {seconds:g} s"
             raise Unreachable("cannot close the database", reason)
 
     def _on_idle(self) -> None:
-        if self._thread_pool_tenant.unfinished_job_count:
+        if self._job_state.unfinished_job_count:
             self.record_activity()
             return
         try:
             for callback in self._idle_callbacks:
                 callback()
         except Exception as error:  # noqa: BLE001 - the loop would only log it
-            self._thread_pool_tenant.on_callback_error(error)
+            self._job_state.on_callback_error(error)
 
 
 def resolve_future_from_job(future: asyncio.Future[ResultT], job: ThreadJob[ResultT]) -> None:
@@ -132,7 +132,7 @@ def resolve_future_from_job(future: asyncio.Future[ResultT], job: ThreadJob[Resu
         future.set_exception(error)
 
 
-class JobQueue:
+class SerialJobQueue:
     """Runs functions on worker threads one at a time, in order. The caller bounds the length of the queue."""
 
     def __init__(self, workers: DatabaseWorkers) -> None:

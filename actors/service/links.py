@@ -8,7 +8,7 @@ from collections.abc import Callable
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection, ReplyCallback, RequestHandler
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
@@ -40,13 +40,13 @@ class ReconnectingActorLink:
         self._connect_requested_event = asyncio.Event() if on_demand else None
         self.remote_actor_name = actor
         self.connection: Connection | None = None
-        self._local_service, self._on_connected, self._on_disconnected, self._request_handler = (
+        self._local_actor, self._on_connected, self._on_disconnected, self._request_handler = (
             service,
             on_up,
             on_down,
             handler,
         )
-        self._task = service.spawn(self._run())
+        self._reconnect_task = service.spawn(self._run())
 
     def request_connection(self) -> None:
         """Let an on-demand link make one more attempt to connect, if it is not connected."""
@@ -55,14 +55,14 @@ class ReconnectingActorLink:
         ):
             self._connect_requested_event.set()
 
-    def post_request(self, message: Payload, on_reply: ReplyCallback) -> None:
+    def send_request_if_connected(self, message: WireMessage, on_reply: ReplyCallback) -> None:
         """Send a request without waiting for its response. If there is no connection, drop the request silently."""
         if self.connection is not None:
             self.connection.send_with_callback(message, on_reply)
 
     def close(self) -> None:
         """Close the connection and stop dialling."""
-        self._task.cancel()
+        self._reconnect_task.cancel()
         if self.connection is not None:
             self.connection.close()
 
@@ -70,9 +70,7 @@ class ReconnectingActorLink:
         failures = 0
         while True:
             try:
-                self.connection = await self._local_service.dial(
-                    self.remote_actor_name, self._request_handler
-                )
+                self.connection = await self._local_actor.dial(self.remote_actor_name, self._request_handler)
             except (Error, TimeoutError, OSError):  # another system may listen at the address by now
                 await self._pause_before_reconnect(failures)
                 failures += 1

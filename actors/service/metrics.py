@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raylite.actors.service.responses import QueryResponder
-from raylite.policies.metrics import DATABASE_LABEL_OF_HOST_METRICS
+from raylite.policies.metrics import HOST_ACTOR_DATABASE_LABEL_VALUE
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of_actor
 
@@ -31,7 +31,7 @@ def actor_metrics(status: ActorStatus, responder: QueryResponder) -> Iterator[Me
         return
     tags = {
         **tags,
-        "database": DATABASE_LABEL_OF_HOST_METRICS if is_host else database_of_actor(status.actor),
+        "database": HOST_ACTOR_DATABASE_LABEL_VALUE if is_host else database_of_actor(status.actor),
     }
     yield "raylite_wal_bytes", status.wal_bytes, tags
     yield "raylite_queries_under_way", status.under_way, tags

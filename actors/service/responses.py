@@ -19,7 +19,7 @@ from raylite.policies.lru import SqlCache
 from raylite.policies.query import Answer, Failure, Query, error_to_failure
 from raylite.policies.read_counts import (
     FIRST_LATENCY_BUCKET_LOG2_SECONDS,
-    OVERFLOW_STATEMENTS_KEY,
+    KEY_FOR_STATEMENTS_OVER_LIMIT,
     InProcessReadCounts,
 )
 from raylite.policies.sql.fingerprints import without_literals
@@ -38,26 +38,26 @@ class QueryResponder:
     """Builds the responses of a primary or replica, and keeps statistics of them.
 
     Attributes:
-        query_totals: The totals of all queries.
-        statement_totals: Statistics of the most time-consuming statements, keyed by their SQL without literals.
+        overall_query_statistics: The totals of all queries.
+        statistics_by_statement: Statistics of the most time-consuming statements, keyed by their SQL without literals.
     """
 
     def __init__(self, actor: str, region: str, *, primary: bool) -> None:
         self._actor_name, self._region, self._is_primary = actor, region, primary
-        self.query_totals = Work()
+        self.overall_query_statistics = Work()
         self._latency_histogram: Counter[int] = Counter()
-        self.statement_totals: dict[str, StatementTotals] = {}
-        self._statement_totals_cache: SqlCache[StatementTotals] = SqlCache(limits.SQL_CACHE_ENTRIES)
+        self.statistics_by_statement: dict[str, StatementTotals] = {}
+        self._statement_statistics_cache: SqlCache[StatementTotals] = SqlCache(limits.SQL_CACHE_ENTRIES)
         self._max_tracked_statements = limits.MAX_STATEMENTS_IN_STATS
-        self._host_responder: QueryResponder | None = None
+        self._host_actor_responder: QueryResponder | None = None
 
-    def share_totals_with_host(self, host: QueryResponder) -> None:
+    def share_statistics_with_host_actor(self, host: QueryResponder) -> None:
         """Count all further queries in the host actor's totals too.
 
         Also limit the per-statement statistics to `MAX_TRACKED_STATEMENTS_WHEN_HOSTED` statements.
         """
-        self._host_responder, self._max_tracked_statements = host, MAX_TRACKED_STATEMENTS_WHEN_HOSTED
-        self._statement_totals_cache = SqlCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
+        self._host_actor_responder, self._max_tracked_statements = host, MAX_TRACKED_STATEMENTS_WHEN_HOSTED
+        self._statement_statistics_cache = SqlCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
 
     def build_response(
         self, query: Query, execution: QueryOutcome, mark: Bookmark, began: float, ran: float | None = None
@@ -71,20 +71,20 @@ class QueryResponder:
             tracing.record_server_spans(
                 query, self._actor_name, began, boottime() if ran is None else ran, sql_ms
             )
-        work, host = self.query_totals, self._host_responder
+        work, host = self.overall_query_statistics, self._host_actor_responder
         texts = chain(query.statements, cycle(query.statements[-1:]))  # A script has many results.
         for statement, result in zip(texts, execution.results, strict=False):
             meta, tally = (
                 result.meta,
-                self._statement_totals_cache.get(statement.sql)
-                or self._find_or_create_statement_totals(statement.sql),
+                self._statement_statistics_cache.get(statement.sql)
+                or self._get_or_add_statement_statistics(statement.sql),
             )
             read, written = meta.rows_read or 0, meta.rows_written or 0
             work.rows_read += read
             work.rows_written += written
             if host is not None:
-                host.query_totals.rows_read += read
-                host.query_totals.rows_written += written
+                host.overall_query_statistics.rows_read += read
+                host.overall_query_statistics.rows_written += written
             tally.runs += 1
             tally.ms += meta.duration_ms
             tally.slowest_ms = max(tally.slowest_ms, meta.duration_ms)
@@ -109,18 +109,20 @@ class QueryResponder:
             execution.cursor_id,
         )
 
-    def count_in_process_reads(self, counts: InProcessReadCounts) -> None:
+    def record_client_side_reads(self, counts: InProcessReadCounts) -> None:
         """Record reads that a client ran in its own process. Their latency is the time that SQLite took."""
-        self.query_totals.queries += counts.queries
+        self.overall_query_statistics.queries += counts.queries
         self._latency_histogram.update(counts.slow_queries_by_bucket)
         self._latency_histogram[FIRST_LATENCY_BUCKET_LOG2_SECONDS] += counts.queries - sum(
             counts.slow_queries_by_bucket.values()
         )
         for sql, reads in counts.totals_by_sql.items():
-            self.query_totals.rows_read += reads.rows_read
-            self.query_totals.seconds += reads.ms / 1000
-            if sql != OVERFLOW_STATEMENTS_KEY:
-                tally = self._statement_totals_cache.get(sql) or self._find_or_create_statement_totals(sql)
+            self.overall_query_statistics.rows_read += reads.rows_read
+            self.overall_query_statistics.seconds += reads.ms / 1000
+            if sql != KEY_FOR_STATEMENTS_OVER_LIMIT:
+                tally = self._statement_statistics_cache.get(sql) or self._get_or_add_statement_statistics(
+                    sql
+                )
                 tally.runs += reads.runs
                 tally.ms += reads.ms
                 tally.slowest_ms = max(tally.slowest_ms, reads.slowest_ms)
@@ -131,17 +133,17 @@ class QueryResponder:
         self, sql: str, returned: int, rows_read: int, duration_ms: float
     ) -> None:
         """Add to a statement's statistics the rows and the time that its cursor used after the first batch of rows."""
-        tally = self._statement_totals_cache.get(sql) or self._find_or_create_statement_totals(sql)
+        tally = self._statement_statistics_cache.get(sql) or self._get_or_add_statement_statistics(sql)
         tally.ms += duration_ms
         tally.slowest_ms = max(tally.slowest_ms, duration_ms)
         tally.returned += returned
         tally.rows_read += rows_read
-        self.query_totals.rows_read += rows_read
-        if self._host_responder is not None:
-            self._host_responder.query_totals.rows_read += rows_read
+        self.overall_query_statistics.rows_read += rows_read
+        if self._host_actor_responder is not None:
+            self._host_actor_responder.overall_query_statistics.rows_read += rows_read
 
     def _count_success(self, seconds: float, quorum_seconds: float | None) -> None:
-        work = self.query_totals
+        work = self.overall_query_statistics
         if quorum_seconds is not None:
             work.writes += 1
             work.quorum_seconds += quorum_seconds
@@ -149,39 +151,42 @@ class QueryResponder:
         work.queries += 1
         work.seconds += seconds
 
-    def _find_or_create_statement_totals(self, sql: str) -> StatementTotals:
+    def _get_or_add_statement_statistics(self, sql: str) -> StatementTotals:
         """Return a SQL statement's statistics after a cache miss. Create them if the statement is new."""
         text = without_literals(sql.strip()[: limits.MAX_SQL_CHARACTERS_IN_STATS])
-        if text not in self.statement_totals and len(self.statement_totals) >= self._max_tracked_statements:
+        if (
+            text not in self.statistics_by_statement
+            and len(self.statistics_by_statement) >= self._max_tracked_statements
+        ):
             longest = nlargest(
-                self._max_tracked_statements // 2, self.statement_totals.items(), lambda one: one[1].ms
+                self._max_tracked_statements // 2, self.statistics_by_statement.items(), lambda one: one[1].ms
             )
-            self.statement_totals = dict(longest)
-            self._statement_totals_cache.clear()
-        tally = self.statement_totals.setdefault(text, StatementTotals())
-        if self._host_responder is None or len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS:
-            self._statement_totals_cache.put(sql, tally)
+            self.statistics_by_statement = dict(longest)
+            self._statement_statistics_cache.clear()
+        tally = self.statistics_by_statement.setdefault(text, StatementTotals())
+        if self._host_actor_responder is None or len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS:
+            self._statement_statistics_cache.put(sql, tally)
         return tally
 
     def build_failure_response(self, error: Error, mark: str = "") -> Failure:
         """Add a failed or rejected query to the statistics, and return its error response."""
         self._count_failure(error)
-        if self._host_responder is not None:
-            self._host_responder._count_failure(error)
+        if self._host_actor_responder is not None:
+            self._host_actor_responder._count_failure(error)
         return error_to_failure(error, mark)
 
     def _count_failure(self, error: Error) -> None:
         if isinstance(error, Invalid | PartlyApplied):
-            self.query_totals.queries += 1
-            self.query_totals.errors += 1
+            self.overall_query_statistics.queries += 1
+            self.overall_query_statistics.errors += 1
         else:
-            self.query_totals.refused += 1
+            self.overall_query_statistics.refused += 1
 
     def metrics(self) -> Iterator[tuple[str, float, str]]:
         """Yield each query metric as (name, value, upper bound). The bound is "" except for histogram buckets."""
         for name in ("queries", "errors", "refused", "rows_read", "rows_written", "writes", "quorum_seconds"):
-            yield f"raylite_{name}_total", getattr(self.query_totals, name), ""
-        yield "raylite_query_seconds_sum", self.query_totals.seconds, ""
+            yield f"raylite_{name}_total", getattr(self.overall_query_statistics, name), ""
+        yield "raylite_query_seconds_sum", self.overall_query_statistics.seconds, ""
         yield "raylite_query_seconds_count", self._latency_histogram.total(), ""
         for bound in _LATENCY_BUCKETS_LOG2_SECONDS:
             shorter = sum(count for exponent, count in self._latency_histogram.items() if exponent <= bound)

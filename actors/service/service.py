@@ -16,7 +16,7 @@ from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.service.metrics import Metric, actor_metrics
 from raylite.actors.service.responses import QueryResponder
-from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
+from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 from raylite.actors.stream.connection import (
     Connection,
     RequestHandler,
@@ -31,11 +31,11 @@ from raylite.actors.stream.handshake import (
     TlsContexts,
     tls_from_environment,
 )
-from raylite.actors.stream.server import Server, connect, reject_request, simulated_region_delay
+from raylite.actors.stream.server import Server, connect, reject_all_requests, simulated_region_delay
 from raylite.actors.stream.socket_pool import MultiplexedSocketPool
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_NAME_PREFIX, is_primary_or_replica
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
 from raylite.policies.port_range import parse_port_range
 from raylite.policies.query import Failure, Query, error_to_failure
 from raylite.policies.status import ActorStatus, QueryInFlight, StatementTotals
@@ -43,7 +43,7 @@ from raylite.policies.system import Settings, database_of_actor
 
 SpawnTask = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""
-_LOOP_ITERATIONS_TO_FLUSH_ERRORS: Final = 2
+_LOOP_ITERATIONS_TO_SEND_REJECTIONS: Final = 2
 """Event loop iterations that `ActorService.stop` waits, so that rejected requests' errors reach their connections."""
 
 
@@ -57,7 +57,7 @@ class ActorService:
 
     Attributes:
         query_responder: Builds query responses and keeps their statistics.
-        is_guest: Whether this is a primary or replica that runs inside a host actor.
+        runs_in_host_actor: Whether this is a primary or replica that runs inside a host actor.
         is_fenced: Whether `fence` was called, so that the service rejects requests.
     """
 
@@ -72,11 +72,11 @@ class ActorService:
         host: ActorService | None = None,
     ) -> None:
         self.name, self.region, self.settings, self.environment = name, region, settings, environment
-        self.is_guest, self.is_fenced = host is not None, False
+        self.runs_in_host_actor, self.is_fenced = host is not None, False
         self.query_responder = QueryResponder(name, region, primary=primary)
         self.identity = Identity(name, region, settings.key)
         self.simulated_region_delay = simulated_region_delay(settings)
-        environment.start_log_file(self.data_subdirectory("logs"), name)
+        environment.start_logging_to_file(self.data_subdirectory("logs"), name)
         self._connection_context = LocalActor(self.identity, self.handle_request, environment.crash)
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._is_stopping = self._has_stopped = self._has_last_dial_failed = False
@@ -111,16 +111,16 @@ class ActorService:
     async def endpoint(self) -> Endpoint:
         """Return where the actor listens. A hosted primary or replica has the address of its host actor."""
         own = (await asyncio.shield(self._server)).endpoint
-        if not self.is_guest:
+        if not self.runs_in_host_actor:
             return own
         return Endpoint(own.host, own.port, self.name, own.region, host_actor=own.actor)
 
     def listen_port_errors(self) -> tuple[str, ...]:
         """Return error messages if the actor is waiting for a free port to listen on. A hosted actor has none."""
         server = self._server
-        if self.is_guest or not server.done() or server.cancelled() or server.exception():
+        if self.runs_in_host_actor or not server.done() or server.cancelled() or server.exception():
             return ()
-        return server.result().port_problems
+        return server.result().listen_error_messages
 
     def data_subdirectory(self, directory: str) -> Path:
         """Return the path of a subdirectory of this node's data directory."""
@@ -133,9 +133,9 @@ class ActorService:
     async def ask(self, encoded: bytes) -> bytes:
         """Handle one encoded request from a caller that has no stream connection."""
         if self.is_fenced:
-            return encode_payload(error_to_failure(Unreachable(self.name, ACTOR_STOPPED_REASON)))
+            return encode_wire_message(error_to_failure(Unreachable(self.name, ACTOR_STOPPED_REASON)))
         try:
-            answer = self.handle_request(None, decode_payload(encoded))
+            answer = self.handle_request(None, decode_wire_message(encoded))
             if isinstance(answer, Awaitable):
                 answer = await answer
         except Error as error:
@@ -145,19 +145,19 @@ class ActorService:
             raise
         if self.is_fenced and not isinstance(answer, Failure):
             answer = error_to_failure(stopped_before_reply_error())
-        return b"" if answer is None else encode_payload(answer)
+        return b"" if answer is None else encode_wire_message(answer)
 
     def handle_request(
-        self, connection: Connection | None, payload: Payload
-    ) -> Payload | Awaitable[Payload | None] | None:
+        self, connection: Connection | None, payload: WireMessage
+    ) -> WireMessage | Awaitable[WireMessage | None] | None:
         """Return the response to a request, or an awaitable of it. Raise an `Error` to reject the request."""
         raise TypeError(f"{type(self).__name__} does not accept requests")
 
-    def find_guest(self, actor: str) -> ActorService | None:
+    def find_hosted_actor(self, actor: str) -> ActorService | None:
         """Return the named primary or replica if this service is the host actor that runs it, or else None."""
         return None
 
-    async def dial(self, actor: str, handler: RequestHandler = reject_request) -> Connection:
+    async def dial(self, actor: str, handler: RequestHandler = reject_all_requests) -> Connection:
         """Look up the named actor and connect to it.
 
         Raises:
@@ -165,7 +165,7 @@ class ActorService:
             Unauthorized: Authentication failed.
         """
         if not self.is_fenced:
-            shares = self.is_guest or self.name.startswith(HOST_NAME_PREFIX)
+            shares = self.runs_in_host_actor or self.name.startswith(HOST_ACTOR_NAME_PREFIX)
             connection = await (self._open_multiplexed_channel if shares else self._connect)(actor, handler)
             if not self.is_fenced:
                 return connection
@@ -198,7 +198,7 @@ class ActorService:
         self._has_last_dial_failed = False
         return connection
 
-    async def request_over_new_connection(self, actor: str, payload: Payload) -> Payload | None:
+    async def request_over_new_connection(self, actor: str, payload: WireMessage) -> WireMessage | None:
         """Send one request to the named actor over a new connection, and return the response.
 
         Raises an `Error` if the connection fails, the request times out, or the actor rejects it.
@@ -215,7 +215,7 @@ class ActorService:
 
     async def insights(self) -> dict[str, StatementTotals]:
         """Return the statistics of each SQL statement that the actor has run since its process started."""
-        return {**self.query_responder.statement_totals}  # Ray pickles it on another thread
+        return {**self.query_responder.statistics_by_statement}  # Ray pickles it on another thread
 
     async def metrics(self) -> list[Metric]:
         """Return the actor's current metrics."""
@@ -283,9 +283,9 @@ class ActorService:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for _ in range(_LOOP_ITERATIONS_TO_FLUSH_ERRORS):
+        for _ in range(_LOOP_ITERATIONS_TO_SEND_REJECTIONS):
             await asyncio.sleep(0)
-        if not self.is_guest:
+        if not self.runs_in_host_actor:
             await asyncio.wait([self._server])
             if not self._server.cancelled() and self._server.exception() is None:
                 await self._server.result().stop()
@@ -296,7 +296,7 @@ class ActorService:
             log.write_event(self._build_stop_log_event())
 
     def _build_stop_log_event(self) -> log.Event:
-        if not self.is_guest:
+        if not self.runs_in_host_actor:
             return log.Event("state", "stopped")
         # The log labels each line with the process's actor, which is the host.
         return log.Event(
@@ -313,12 +313,12 @@ class ActorService:
             distance=self.simulated_region_delay,
             write_batcher=self.write_batcher,
             connections=self._connection_context.connections,
-            find_guest=self._find_guest_connection_context,
+            find_guest=self._find_hosted_connection_context,
             ports=parse_port_range(self.settings.config.actor_ports),
         )
 
-    def _find_guest_connection_context(self, actor: str) -> LocalActor | None:
-        guest = self.find_guest(actor)
+    def _find_hosted_connection_context(self, actor: str) -> LocalActor | None:
+        guest = self.find_hosted_actor(actor)
         return None if guest is None else guest._connection_context
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:

@@ -3,7 +3,7 @@
 The authorizer rejects access outside the database (ATTACH, VACUUM INTO, loading code), explicit transaction control,
 temporary objects, which no other connection or replica would have, and every PRAGMA that is not in `ALLOWED_PRAGMAS`.
 SQLite does not call it when it runs a cached statement. The `saw_*` flags are therefore reliable only for statements
-that are never cached. See `is_cacheable`.
+that are never cached. See `may_use_statement_cache`.
 """
 
 from __future__ import annotations
@@ -21,73 +21,73 @@ from raylite.policies.features import feed
 from raylite.policies.features.vector_guard import USE_VECTOR_API_ADVICE
 
 
-class PragmaUse(enum.Enum):
+class AllowedPragmaKind(enum.Enum):
     """How a PRAGMA may be used.
 
     Attributes:
         READ_ONLY: It only reads, with or without an argument.
-        WITHOUT_ARGUMENT: It is allowed only without an argument.
+        ONLY_WITHOUT_ARGUMENT: It is allowed only without an argument.
         PER_QUERY_SETTING: It sets a value, which lasts until the query ends.
-        HEADER_FIELD: It reads or writes a field of the database header.
+        DATABASE_HEADER_FIELD: It reads or writes a field of the database header.
         WRITE_REPORTED_AS_READ_ONLY: It changes the database, although SQLite reports it as read-only.
     """
 
     READ_ONLY = enum.auto()
-    WITHOUT_ARGUMENT = enum.auto()
+    ONLY_WITHOUT_ARGUMENT = enum.auto()
     PER_QUERY_SETTING = enum.auto()
-    HEADER_FIELD = enum.auto()
+    DATABASE_HEADER_FIELD = enum.auto()
     WRITE_REPORTED_AS_READ_ONLY = enum.auto()
 
 
-ALLOWED_PRAGMAS: Final[dict[str, PragmaUse]] = {
-    "table_info": PragmaUse.READ_ONLY,
-    "table_xinfo": PragmaUse.READ_ONLY,
-    "table_list": PragmaUse.READ_ONLY,
-    "index_list": PragmaUse.READ_ONLY,
-    "index_info": PragmaUse.READ_ONLY,
-    "index_xinfo": PragmaUse.READ_ONLY,
-    "foreign_key_list": PragmaUse.READ_ONLY,
-    "foreign_key_check": PragmaUse.READ_ONLY,
-    "quick_check": PragmaUse.READ_ONLY,
-    "integrity_check": PragmaUse.READ_ONLY,
-    "analysis_limit": PragmaUse.WITHOUT_ARGUMENT,
-    "auto_vacuum": PragmaUse.WITHOUT_ARGUMENT,
-    "automatic_index": PragmaUse.WITHOUT_ARGUMENT,
-    "collation_list": PragmaUse.WITHOUT_ARGUMENT,
-    "compile_options": PragmaUse.WITHOUT_ARGUMENT,
-    "data_version": PragmaUse.WITHOUT_ARGUMENT,
-    "encoding": PragmaUse.WITHOUT_ARGUMENT,
-    "freelist_count": PragmaUse.WITHOUT_ARGUMENT,
-    "function_list": PragmaUse.WITHOUT_ARGUMENT,
-    "max_page_count": PragmaUse.WITHOUT_ARGUMENT,
-    "module_list": PragmaUse.WITHOUT_ARGUMENT,
-    "page_count": PragmaUse.WITHOUT_ARGUMENT,
-    "page_size": PragmaUse.WITHOUT_ARGUMENT,
-    "pragma_list": PragmaUse.WITHOUT_ARGUMENT,
-    "query_only": PragmaUse.WITHOUT_ARGUMENT,
-    "schema_version": PragmaUse.WITHOUT_ARGUMENT,
-    "secure_delete": PragmaUse.WITHOUT_ARGUMENT,
-    "trusted_schema": PragmaUse.WITHOUT_ARGUMENT,
-    "defer_foreign_keys": PragmaUse.PER_QUERY_SETTING,
-    "foreign_keys": PragmaUse.PER_QUERY_SETTING,
-    "ignore_check_constraints": PragmaUse.PER_QUERY_SETTING,
-    "legacy_alter_table": PragmaUse.PER_QUERY_SETTING,
-    "recursive_triggers": PragmaUse.PER_QUERY_SETTING,
-    "reverse_unordered_selects": PragmaUse.PER_QUERY_SETTING,
-    "application_id": PragmaUse.HEADER_FIELD,
-    "user_version": PragmaUse.HEADER_FIELD,
-    "optimize": PragmaUse.WRITE_REPORTED_AS_READ_ONLY,
+ALLOWED_PRAGMAS: Final[dict[str, AllowedPragmaKind]] = {
+    "table_info": AllowedPragmaKind.READ_ONLY,
+    "table_xinfo": AllowedPragmaKind.READ_ONLY,
+    "table_list": AllowedPragmaKind.READ_ONLY,
+    "index_list": AllowedPragmaKind.READ_ONLY,
+    "index_info": AllowedPragmaKind.READ_ONLY,
+    "index_xinfo": AllowedPragmaKind.READ_ONLY,
+    "foreign_key_list": AllowedPragmaKind.READ_ONLY,
+    "foreign_key_check": AllowedPragmaKind.READ_ONLY,
+    "quick_check": AllowedPragmaKind.READ_ONLY,
+    "integrity_check": AllowedPragmaKind.READ_ONLY,
+    "analysis_limit": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "auto_vacuum": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "automatic_index": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "collation_list": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "compile_options": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "data_version": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "encoding": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "freelist_count": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "function_list": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "max_page_count": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "module_list": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "page_count": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "page_size": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "pragma_list": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "query_only": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "schema_version": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "secure_delete": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "trusted_schema": AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT,
+    "defer_foreign_keys": AllowedPragmaKind.PER_QUERY_SETTING,
+    "foreign_keys": AllowedPragmaKind.PER_QUERY_SETTING,
+    "ignore_check_constraints": AllowedPragmaKind.PER_QUERY_SETTING,
+    "legacy_alter_table": AllowedPragmaKind.PER_QUERY_SETTING,
+    "recursive_triggers": AllowedPragmaKind.PER_QUERY_SETTING,
+    "reverse_unordered_selects": AllowedPragmaKind.PER_QUERY_SETTING,
+    "application_id": AllowedPragmaKind.DATABASE_HEADER_FIELD,
+    "user_version": AllowedPragmaKind.DATABASE_HEADER_FIELD,
+    "optimize": AllowedPragmaKind.WRITE_REPORTED_AS_READ_ONLY,
 }
 """The allowed PRAGMAs. All others are rejected."""
 
-RESET_SETTINGS_STATEMENTS: Final[tuple[str, ...]] = tuple(
+RESET_PRAGMA_STATEMENTS: Final[tuple[str, ...]] = tuple(
     f"PRAGMA {name}={'ON' if name == 'foreign_keys' else 'OFF'}"
     for name, use in ALLOWED_PRAGMAS.items()
-    if use is PragmaUse.PER_QUERY_SETTING
+    if use is AllowedPragmaKind.PER_QUERY_SETTING
 )
 """The statements that restore the default of every connection setting that a client's PRAGMA may change."""
 
-SCHEMA_KEYWORDS: Final = ("CREATE", "ALTER", "DROP")
+DDL_KEYWORDS: Final = ("CREATE", "ALTER", "DROP")
 """The first keywords of the statements that change the schema."""
 
 USE_TRANSACTION_ADVICE: Final = (
@@ -103,8 +103,8 @@ _ATTACH_REFUSED_ADVICE: Final = (
 )
 _NO_FILE_ACCESS_ADVICE: Final = "SQL cannot load code or access files on the server."
 _USE_EXPORT_ADVICE: Final = "To copy the database to a file, use `export()` in Python or `raylite export`."
-_HTTP_SQL_REFUSED_ADVICE: Final = "The HTTP API accepts only the SQL that Cloudflare D1 accepts."
-_FEED_WRITE_REFUSED_ADVICE: Final = (
+_D1_UNSUPPORTED_SQL_ADVICE: Final = "The HTTP API accepts only the SQL that Cloudflare D1 accepts."
+_CHANGE_FEED_WRITE_REFUSED_ADVICE: Final = (
     "raylite maintains this table. To trim the change feed, use `set_change_retention()`."
 )
 _TEMP_OBJECT_ADVICE: Final = "Use an ordinary table or a WITH clause instead."
@@ -128,7 +128,7 @@ _TEMP_OBJECT_ACTIONS: Final = frozenset(
         apsw.SQLITE_DROP_TEMP_VIEW, apsw.SQLITE_DROP_TEMP_TRIGGER,
     }
 )  # fmt: skip
-_PRAGMA_OPTIMIZE_TABLE: Final = "pragma_optimize"
+_PRAGMA_OPTIMIZE_VIRTUAL_TABLE: Final = "pragma_optimize"
 """The table-valued form of `PRAGMA optimize`. It is the only one through which a SELECT could write."""
 _CASE_SENSITIVE_LIKE_PRAGMA: Final = "case_sensitive_like"
 _PRAGMA_OFF_VALUES: Final = ("off", "0", "false", "no")
@@ -148,7 +148,7 @@ _TRIGGER_DDL_PATTERN: Final = re.compile(
 )
 
 
-def is_cacheable(sql: str) -> bool:
+def may_use_statement_cache(sql: str) -> bool:
     """Return whether APSW may cache the statement, judging by its first letters.
 
     SELECT, WITH, INSERT, UPDATE, DELETE and REPLACE may be cached.
@@ -166,7 +166,7 @@ def changes_rows(sql: str) -> bool:
     return _ROW_CHANGE_PATTERN.match(sql) is not None
 
 
-def changes_triggers(sql: str) -> bool:
+def creates_or_drops_trigger(sql: str) -> bool:
     """Return whether a single statement creates or drops a trigger.
 
     SQLite reports such a statement as read-only if its IF EXISTS or IF NOT EXISTS leaves nothing to do.
@@ -220,11 +220,13 @@ class Authorizer:
         if (
             first
             and first.lower().startswith(feed.FEED_TABLE_PREFIX)
-            and (refusal := self._check_feed_table(action, first))
+            and (refusal := self._check_change_feed_table_access(action, first))
         ):
             self.last_refusal_error = refusal
             return apsw.SQLITE_DENY
-        if action in _ALWAYS_ALLOWED_ACTIONS and not (first and first.lower() == _PRAGMA_OPTIMIZE_TABLE):
+        if action in _ALWAYS_ALLOWED_ACTIONS and not (
+            first and first.lower() == _PRAGMA_OPTIMIZE_VIRTUAL_TABLE
+        ):
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_PRAGMA and (first or "").lower() == _CASE_SENSITIVE_LIKE_PRAGMA:
             return self._check_case_sensitive_like((second or "off").lower())
@@ -256,9 +258,9 @@ class Authorizer:
             )
         if action == apsw.SQLITE_CREATE_VTABLE and (second or "").lower() == "vec1":
             return NotAllowed("creating a vec1 table", USE_VECTOR_API_ADVICE)
-        if first.lower() == _PRAGMA_OPTIMIZE_TABLE:
+        if first.lower() == _PRAGMA_OPTIMIZE_VIRTUAL_TABLE:
             return NotAllowed(
-                f"querying the table {_PRAGMA_OPTIMIZE_TABLE}", "Run `PRAGMA optimize` instead."
+                f"querying the table {_PRAGMA_OPTIMIZE_VIRTUAL_TABLE}", "Run `PRAGMA optimize` instead."
             )
         if action == apsw.SQLITE_PRAGMA:
             return self._check_pragma(first.lower(), second, database)
@@ -269,7 +271,7 @@ class Authorizer:
             return self._check_attach(action, first)
         return None
 
-    def _check_feed_table(self, action: int, table: str) -> NotAllowed | None:
+    def _check_change_feed_table_access(self, action: int, table: str) -> NotAllowed | None:
         """Return an error if the action writes a change feed table, or reads one over HTTP.
 
         Such a table holds deleted rows, which SQL over HTTP could not read otherwise.
@@ -277,7 +279,7 @@ class Authorizer:
         if self.allows_vacuum:
             return None
         if action in _WRITE_ACTIONS:
-            return NotAllowed(f"writing to the table {table}", _FEED_WRITE_REFUSED_ADVICE)
+            return NotAllowed(f"writing to the table {table}", _CHANGE_FEED_WRITE_REFUSED_ADVICE)
         if action == apsw.SQLITE_READ and self.applies_d1_rules:
             return NotAllowed(
                 f"reading the table {table} over HTTP", "Use the change feed's endpoint instead."
@@ -307,30 +309,32 @@ class Authorizer:
         if (
             use is None
             or database not in {None, "main"}
-            or (use is PragmaUse.WITHOUT_ARGUMENT and value is not None)
+            or (use is AllowedPragmaKind.ONLY_WITHOUT_ARGUMENT and value is not None)
         ):
             pragma = f"PRAGMA {name}" if value is None else f"PRAGMA {name}={value[:40]}"
             return NotAllowed(pragma, "See docs/guides/sql.md for the PRAGMAs that raylite supports.")
         if name == FOREIGN_KEYS_PRAGMA:
             self.foreign_keys_pragma_value = value
         self.saw_pragma_setting = self.saw_pragma_setting or (
-            use is PragmaUse.PER_QUERY_SETTING and value is not None
+            use is AllowedPragmaKind.PER_QUERY_SETTING and value is not None
         )
-        self.saw_writing_pragma = self.saw_writing_pragma or use is PragmaUse.WRITE_REPORTED_AS_READ_ONLY
+        self.saw_writing_pragma = (
+            self.saw_writing_pragma or use is AllowedPragmaKind.WRITE_REPORTED_AS_READ_ONLY
+        )
         return None
 
 
 def _check_d1_rules(action: int, first: str, second: str | None) -> NotAllowed | None:
     if action == apsw.SQLITE_PRAGMA and not d1_rules.allows_pragma(first.lower(), second):
         pragma = first if second is None else f"{first}={second[:40]}"
-        return NotAllowed(f"running PRAGMA {pragma} over HTTP", _HTTP_SQL_REFUSED_ADVICE)
+        return NotAllowed(f"running PRAGMA {pragma} over HTTP", _D1_UNSUPPORTED_SQL_ADVICE)
     if action == apsw.SQLITE_CREATE_VTABLE and not d1_rules.allows_virtual_table_module(second or ""):
         return NotAllowed(
-            f"creating a virtual table with module {second!r} over HTTP", _HTTP_SQL_REFUSED_ADVICE
+            f"creating a virtual table with module {second!r} over HTTP", _D1_UNSUPPORTED_SQL_ADVICE
         )
     name = second if action == apsw.SQLITE_ALTER_TABLE else first
     if action in _SCHEMA_ACTIONS and not d1_rules.allows_object_name(name or ""):
-        return NotAllowed(f"using the reserved name {name!r} over HTTP", _HTTP_SQL_REFUSED_ADVICE)
+        return NotAllowed(f"using the reserved name {name!r} over HTTP", _D1_UNSUPPORTED_SQL_ADVICE)
     return None
 
 

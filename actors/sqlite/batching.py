@@ -62,7 +62,7 @@ class ResultBatcher:
         size: DatabaseSize,
     ) -> None:
         self._database_path, self._connection, self._authorizer = path, connection, authorizer
-        self._tracer, self._database_size = trace, size
+        self._query_tracer, self._database_size_tracker = trace, size
         self.sink: ResultBatchSink | None = None
 
     def yield_first_batch(
@@ -70,10 +70,10 @@ class ResultBatcher:
     ) -> Iterator[Row]:
         """Yield the rows of a read's first batch, then pass its remaining rows to the sink in further batches.
 
-        The engine installs this as `QueryTracer.split_off_first_batch`.
+        The engine installs this as `QueryTracer.first_row_batch_selector`.
         """
-        counted = self._tracer.result_limits
-        max_rows, max_bytes = counted.batch_limits(statement.batch_bytes)
+        counted = self._query_tracer.result_limits
+        max_rows, max_bytes = counted.max_batch_rows_and_bytes(statement.batch_bytes)
         for row in rows:
             if run.rows and (counted.rows >= max_rows or counted.used_bytes >= max_bytes):
                 break
@@ -82,20 +82,20 @@ class ResultBatcher:
             return
         later = chain((row,), rows)
         if self.sink is None:
-            if self._tracer.has_time_budget:
-                self._tracer.sql_over_time_budget = run.compiled_statement.sql
+            if self._query_tracer.has_time_budget:
+                self._query_tracer.sql_over_time_budget = run.compiled_statement.sql
                 raise Interrupted("the query")
             yield from later
             return
         try:
             self.sink.check_free_space(max_bytes)
         except StorageFull as full:
-            yield from self._yield_rows_without_cursor(later, full)
+            yield from self._yield_remaining_rows_unbatched(later, full)
         else:
             self._start_cursor(self.sink, statement, run)
             self._send_batches_to_sink(self.sink, later, max_rows, max_bytes)
 
-    def _yield_rows_without_cursor(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
+    def _yield_remaining_rows_unbatched(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
         """Yield all remaining rows into one response, because the disk is too full to store batches.
 
         Raise `full` if they exceed the result limits.
@@ -103,7 +103,7 @@ class ResultBatcher:
         try:
             yield from rows
         except apsw.InterruptError:
-            if self._tracer.result_limits.is_exceeded:
+            if self._query_tracer.result_limits.is_exceeded:
                 raise full from None
             raise
 
@@ -116,21 +116,21 @@ class ResultBatcher:
             )
         first = StatementRun(run.compiled_statement, run.started_at, 0)
         first.rows, first.duration_seconds = run.rows, boottime() - run.started_at
-        seconds = sink.start(first.result(self._database_size.current_bytes()))
-        self._tracer.deadline.raise_if_cursor_closed = sink.raise_if_closed
+        seconds = sink.start(first.result(self._database_size_tracker.current_bytes()))
+        self._query_tracer.deadline.raise_if_cursor_closed = sink.raise_if_closed
         if seconds is not None:
-            self._tracer.deadline.extend(seconds)
+            self._query_tracer.deadline.extend(seconds)
 
     def _send_batches_to_sink(
         self, sink: ResultBatchSink, rows: Iterator[Row], max_rows: int, max_bytes: int
     ) -> None:
-        counted, batch = self._tracer.result_limits, list[Row]()
+        counted, batch = self._query_tracer.result_limits, list[Row]()
         add_row = counted.add_row
         counted.rows = counted.used_bytes = 0
         try:
             for row in rows:
                 if counted.rows >= max_rows or counted.used_bytes >= max_bytes:
-                    self._tracer.deadline.check(boottime())
+                    self._query_tracer.deadline.check(boottime())
                     sink.add(batch, is_last=False)
                     batch, counted.rows, counted.used_bytes = [], 0, 0
                 batch.append(row)

@@ -19,7 +19,7 @@ class CommitNotifier:
         defers_commit_callback: Whether the running query's commit is held until `deliver_deferred_commit`. Such a query
             commits at most once.
         is_commit_callback_unfinished: True while `on_commit` runs, and permanently if it raised.
-        on_wal_frame_count: Called with each commit's frame count before `on_commit`.
+        on_wal_frame_count_changed: Called with each commit's frame count before `on_commit`.
         started_commit_count: The number of commits that other connections may be able to see.
         finished_commit_count: How many of those were delivered or turned out to change nothing.
     """
@@ -27,7 +27,7 @@ class CommitNotifier:
     def __init__(self, on_commit: CommitCallback | None) -> None:
         self.is_commit_callback_unfinished = False
         self.started_commit_count = self.finished_commit_count = 0
-        self.on_wal_frame_count: Callable[[int], None] = lambda frames: None
+        self.on_wal_frame_count_changed: Callable[[int], None] = lambda frames: None
         self._on_commit = on_commit
         self._pending_commit_frame_count: int | None = None
         self._deferred_commit_frame_count: int | None = None
@@ -66,11 +66,11 @@ class CommitNotifier:
             if self._deferred_commit_frame_count is None:
                 self.finished_commit_count = self.started_commit_count
             return False
-        self.on_wal_frame_count(frames)
+        self.on_wal_frame_count_changed(frames)
         if self.defers_commit_callback:
             self._deferred_commit_frame_count = frames
         else:
-            self._deliver_commit(frames, ())
+            self._call_commit_callback(frames, ())
             self.finished_commit_count = self.started_commit_count
         return True
 
@@ -82,10 +82,10 @@ class CommitNotifier:
             False,
         )
         if frames is not None:
-            self._deliver_commit(frames, done)
+            self._call_commit_callback(frames, done)
         self.finished_commit_count = self.started_commit_count
 
-    def _deliver_commit(self, frames: int, done: Sequence[ExecutionResult]) -> None:
+    def _call_commit_callback(self, frames: int, done: Sequence[ExecutionResult]) -> None:
         if self._on_commit is not None:
             self.is_commit_callback_unfinished = True
             self._on_commit(frames, done)

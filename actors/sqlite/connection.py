@@ -30,7 +30,7 @@ def connect(
         statements: The size of the statement cache.
     """
     made = apsw.Connection(path, flags, statementcachesize=statements)
-    load_regexp(made)
+    load_regexp_extension(made)
     connection: Connection = made
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
@@ -43,7 +43,7 @@ def connect(
     return connection
 
 
-def load_regexp(connection: apsw.Connection) -> None:
+def load_regexp_extension(connection: apsw.Connection) -> None:
     """Load the REGEXP extension, if APSW has it."""
     if _REGEXP_EXTENSION_PATH is not None:
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
@@ -61,7 +61,7 @@ def enforces_foreign_keys(connection: Connection) -> bool:
     return bool(connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, -1))
 
 
-def enforce_foreign_keys(connection: Connection, enforced: bool) -> None:
+def set_foreign_key_enforcement(connection: Connection, enforced: bool) -> None:
     """Switch foreign keys on or off. Unlike the PRAGMA, this also works inside a transaction."""
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(enforced))
 

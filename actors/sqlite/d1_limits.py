@@ -11,7 +11,7 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.authorizer import (
     Authorizer,
 )
-from raylite.actors.sqlite.internal_sql import InternalSql
+from raylite.actors.sqlite.internal_sql import InternalSqlRunner
 from raylite.policies.query import Dialect
 
 _NULL_CONTEXT: Final = nullcontext()
@@ -24,9 +24,9 @@ class D1Limits:
         last_query_dialect: The dialect of the previous query.
     """
 
-    def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSql) -> None:
+    def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSqlRunner) -> None:
         self._connection, self._authorizer, self._internal_sql = connection, authorizer, internal
-        self._default_limits = {limit: connection.limit(limit) for limit in d1_rules.D1_SQLITE_LIMITS}
+        self._original_sqlite_limits = {limit: connection.limit(limit) for limit in d1_rules.D1_SQLITE_LIMITS}
         self.last_query_dialect = Dialect.RAYLITE
 
     def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
@@ -47,14 +47,14 @@ class D1Limits:
             yield
         finally:
             self._authorizer.applies_d1_rules = False
-            self._apply_limits(self._default_limits)
+            self._apply_limits(self._original_sqlite_limits)
 
     def set_suspended(self, *, is_suspended: bool) -> None:
         """Suspend or restore Cloudflare D1's SQL limits.
 
         A schema change needs them suspended, because it reloads the schema.
         """
-        self._apply_limits(self._default_limits if is_suspended else d1_rules.D1_SQLITE_LIMITS)
+        self._apply_limits(self._original_sqlite_limits if is_suspended else d1_rules.D1_SQLITE_LIMITS)
 
     def _apply_limits(self, given: dict[int, int]) -> None:
         for limit, value in given.items():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.internal_sql import FREELIST_COUNT_SQL, PAGE_COUNT_SQL, InternalSql
+from raylite.actors.sqlite.internal_sql import FREELIST_COUNT_SQL, PAGE_COUNT_SQL, InternalSqlRunner
 
 
 class D1MetadataTracker:
@@ -12,26 +12,29 @@ class D1MetadataTracker:
     The size excludes free pages. The database counts as changed if rows, the size or the last rowid changed.
     """
 
-    def __init__(self, connection: Connection, internal: InternalSql) -> None:
+    def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
         self._connection, self._internal_sql = connection, internal
-        self._page_bytes = internal.select_integer("PRAGMA page_size")
+        self._page_size_bytes = internal.select_integer("PRAGMA page_size")
         self._database_bytes = self._last_rowid = 0
 
     def start_query(self) -> None:
         """Record the database's size and last rowid before a query's first statement, to detect changes later."""
-        self._database_bytes, self._last_rowid = self._read_used_bytes(), self._connection.last_insert_rowid()
+        self._database_bytes, self._last_rowid = (
+            self._read_used_database_bytes(),
+            self._connection.last_insert_rowid(),
+        )
 
-    def measure_statement(self, changes: int, *, readonly: bool) -> tuple[int, bool]:
+    def measure_size_and_changed_flag(self, changes: int, *, readonly: bool) -> tuple[int, bool]:
         """Return the size in bytes after a statement, and whether the statement changed the database."""
         if readonly:
             return self._database_bytes, False
-        size, rowid = self._read_used_bytes(), self._connection.last_insert_rowid()
+        size, rowid = self._read_used_database_bytes(), self._connection.last_insert_rowid()
         changed = changes != 0 or (size, rowid) != (self._database_bytes, self._last_rowid)
         self._database_bytes, self._last_rowid = size, rowid
         return size, changed
 
-    def _read_used_bytes(self) -> int:
+    def _read_used_database_bytes(self) -> int:
         return (
             self._internal_sql.select_integer(PAGE_COUNT_SQL)
             - self._internal_sql.select_integer(FREELIST_COUNT_SQL)
-        ) * self._page_bytes
+        ) * self._page_size_bytes

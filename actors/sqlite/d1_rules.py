@@ -49,7 +49,7 @@ _PRAGMAS_WITH_OPTIONAL_ARGUMENT: Final[dict[str, re.Pattern[str]]] = {
 _PRAGMAS_WITH_REQUIRED_ARGUMENT: Final = frozenset(
     {"foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info", "table_xinfo"}
 )
-_ALLOWED_MODULES: Final = frozenset({"fts5", "fts5vocab", "rtree", "rtree_i32"})
+_ALLOWED_VIRTUAL_TABLE_MODULES: Final = frozenset({"fts5", "fts5vocab", "rtree", "rtree_i32"})
 _ALLOWED_FUNCTIONS: Final = frozenset(
     {
         "->", "->>", "abs", "acos", "acosh", "asin", "asinh", "atan", "atan2", "atanh", "avg", "bm25", "ceil",
@@ -108,7 +108,7 @@ def allows_pragma(name: str, argument: str | None) -> bool:
 
 def allows_virtual_table_module(name: str) -> bool:
     """Return whether SQL in the Cloudflare D1 dialect may create a virtual table with this module."""
-    return name.lower() in _ALLOWED_MODULES
+    return name.lower() in _ALLOWED_VIRTUAL_TABLE_MODULES
 
 
 def allows_object_name(name: str) -> bool:

@@ -23,8 +23,8 @@ class QueryDeadline:
 
     Attributes:
         ends_at: The `boottime` at which the query times out. Infinite between queries.
-        stop_error: Why the query was stopped, if it was.
-        raise_if_job_aborted: Set during an import or table load. It is polled, and raises to abort that job.
+        interruption_error: Why the query was stopped, if it was.
+        raise_if_import_aborted: Set during an import or table load. It is polled, and raises to abort that job.
         raise_if_cursor_closed: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
         pause_under_memory_pressure: Set if several databases share the process. The progress handler calls it, and it
             blocks while the query is paused so that another query can use SQLite's heap.
@@ -35,8 +35,8 @@ class QueryDeadline:
         self._started_at = 0.0
         self._query_cancellation_id = 0
         self.ends_at = math.inf
-        self.stop_error: Error | None = None
-        self.raise_if_job_aborted: Callable[[], None] | None = None
+        self.interruption_error: Error | None = None
+        self.raise_if_import_aborted: Callable[[], None] | None = None
         self.raise_if_cursor_closed: Callable[[], None] | None = None
         self.pause_under_memory_pressure: Callable[[], None] | None = None
 
@@ -47,13 +47,13 @@ class QueryDeadline:
 
     def start(self, now: float, seconds: float, number: int) -> None:
         """Start timing a query. `number` identifies it for cancellation."""
-        self.stop_error = self.raise_if_job_aborted = None
+        self.interruption_error = self.raise_if_import_aborted = None
         self._started_at, self._query_cancellation_id = now, number
         self.ends_at = now + max(0.0, seconds)
 
     def clear(self) -> None:
         """Stop timing, because the query has ended."""
-        self.ends_at, self.raise_if_job_aborted, self.raise_if_cursor_closed = math.inf, None, None
+        self.ends_at, self.raise_if_import_aborted, self.raise_if_cursor_closed = math.inf, None, None
 
     def extend(self, seconds: float) -> None:
         """Let the query run until `seconds` after its start."""
@@ -61,37 +61,37 @@ class QueryDeadline:
 
     def check(self, now: float) -> None:
         """Raise if the query has timed out, or was cancelled or interrupted. Called before each statement."""
-        if self.stop_error is not None:
-            raise self.stop_error
+        if self.interruption_error is not None:
+            raise self.interruption_error
         if self._query_cancellation_id in cancelled_query_numbers:
             raise Cancelled("the query")
         if now > self.ends_at:
             raise self._timeout_error()
 
     def should_stop(self, now: float) -> bool:
-        """Return whether the running statement must stop, and if so set `stop_error`.
+        """Return whether the running statement must stop, and if so set `interruption_error`.
 
         SQLite's progress handler calls this.
         """
         if self.pause_under_memory_pressure is not None:
             self.pause_under_memory_pressure()
         if self._query_cancellation_id in cancelled_query_numbers:
-            self.stop_error = Cancelled("the query")
+            self.interruption_error = Cancelled("the query")
             return True
-        if (check := self.raise_if_job_aborted or self.raise_if_cursor_closed) is not None:
+        if (check := self.raise_if_import_aborted or self.raise_if_cursor_closed) is not None:
             try:
                 check()
             except Error as error:
-                self.stop_error = error
+                self.interruption_error = error
                 return True
         if now <= self.ends_at:
             return False
-        self.stop_error = self._timeout_error()
+        self.interruption_error = self._timeout_error()
         return True
 
     def interrupt(self, error: Error) -> None:
         """Make the running statement roll back at its next step, and the query fail with `error`."""
-        self.stop_error = error
+        self.interruption_error = error
         self._connection.interrupt()
 
     def expire(self) -> None:
@@ -100,7 +100,7 @@ class QueryDeadline:
 
     def _timeout_error(self) -> Error:
         took, allowed = boottime() - self._started_at, max(0.0, self.ends_at - self._started_at)
-        advice = _QUERY_TIMEOUT_ADVICE if self.raise_if_job_aborted is None else _IMPORT_TIMEOUT_ADVICE
+        advice = _QUERY_TIMEOUT_ADVICE if self.raise_if_import_aborted is None else _IMPORT_TIMEOUT_ADVICE
         return timeout_error(took, allowed, advice)
 
 

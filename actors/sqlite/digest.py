@@ -12,7 +12,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.internal_sql import PAGE_COUNT_SQL, InternalSql
+from raylite.actors.sqlite.internal_sql import PAGE_COUNT_SQL, InternalSqlRunner
 from raylite.policies.errors import Unreachable
 
 _MAX_DIGEST_ATTEMPTS: Final = 100
@@ -21,7 +21,9 @@ _WAL_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
 
 
-def digest_database_pages(connection: Connection, internal: InternalSql, page_bytes: int) -> tuple[int, str]:
+def digest_database_pages(
+    connection: Connection, internal: InternalSqlRunner, page_bytes: int
+) -> tuple[int, str]:
     """Return the page count and the BLAKE2b digest of all the database's pages. No transaction may be open."""
     for _ in range(_MAX_DIGEST_ATTEMPTS):
         internal.select_integer(PAGE_COUNT_SQL)

@@ -8,7 +8,7 @@ changes. The exceptions are OR FAIL and the earlier statements of a script, whic
 A PRAGMA setting lasts until its query or interactive transaction ends.
 
 The engine knows no feature. A feature that must see other code's writes is an `EngineExtension`. A feature that only
-writes passes a function to `execute_job`. Neither begins, commits or rolls back a transaction itself.
+writes passes a function to `call_in_write_transaction`. Neither begins, commits or rolls back a transaction itself.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ from typing import Final, NoReturn, Self, TypeVar
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Cursor, Row
-from raylite.actors.sqlite.authorizer import SCHEMA_KEYWORDS, Authorizer, changes_rows, is_cacheable
+from raylite.actors.sqlite.authorizer import DDL_KEYWORDS, Authorizer, changes_rows, may_use_statement_cache
 from raylite.actors.sqlite.batching import ResultBatcher, ResultBatchSink
 from raylite.actors.sqlite.commits import CommitCallback, CommitNotifier
 from raylite.actors.sqlite.connection import (
     STATEMENT_CACHE_SIZE,
     connect,
-    enforce_foreign_keys,
     enforces_foreign_keys,
     immutable_uri_and_flags,
     overwrite_database,
+    set_foreign_key_enforcement,
 )
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1MetadataTracker
 from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.digest import digest_database_pages
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
-from raylite.actors.sqlite.execution import ExecutionResult, GroupRolledBack
+from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
 from raylite.actors.sqlite.extension import EngineExtension
-from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.functions import register_sql_functions
 from raylite.actors.sqlite.internal_sql import (
     BEGIN_SQL,
     BEGIN_SUBTRANSACTION_SQL,
@@ -54,22 +54,22 @@ from raylite.actors.sqlite.internal_sql import (
     ROLLBACK_SUBTRANSACTION_SQL,
     ROLLBACK_TO_SAVEPOINT_SQL,
     SAVEPOINT_SQL,
-    InternalSql,
+    InternalSqlRunner,
 )
 from raylite.actors.sqlite.point_statements import PointStatementDetector
 from raylite.actors.sqlite.pragmas import is_pragma_value_on
 from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.sqlite.size import DatabaseSize
-from raylite.actors.sqlite.statement_run import StatementRun, set_changed_database_flags
+from raylite.actors.sqlite.statement_run import StatementRun, flag_statements_that_changed_db
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.sqlite.undecoded_text import (
     TextDecoder,
     can_be_subquery,
     decode_as_latin1,
-    decode_tagged_rows,
+    decode_type_tagged_rows,
     decode_with_replacement,
-    row_to_raw_text,
-    wrap_query_to_select_blobs,
+    reinterpret_row_text_as_latin1,
+    wrap_select_to_cast_text_to_blob,
 )
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -88,21 +88,21 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Dialect, Mode, Query, Statement
 from raylite.policies.sql.tokens import first_word, quote_identifier, statement_end
-from raylite.policies.sql.validation import are_params_cacheable, validate_query
+from raylite.policies.sql.validation import params_fit_statement_cache, validate_query
 
 _ERRORS_FORWARDED_TO_PRIMARY: Final = (StatementError, NotAllowed, Unreachable)
 """The errors after which a replica forwards the query to the primary.
 
 They may be due to the replica's stale or read-only file.
 """
-_WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", *SCHEMA_KEYWORDS))
+_WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", *DDL_KEYWORDS))
 _STATEMENT_SEPARATOR_PATTERN: Final = re.compile(r"[ \t\r\n;]*")
 _CHECKPOINT_ATTEMPTS: Final = 3
 _NULL_CONTEXT: Final = contextlib.nullcontext()
 
 ExtensionFactories = Sequence[Callable[["Engine"], EngineExtension]]
 """The factories, usually classes, that create an engine's extensions, such as the change feed recorder."""
-TransactionJob = Callable[[], None]
+TransactionCallback = Callable[[], None]
 """A function that writes through the engine's connection, inside a transaction that the engine has opened."""
 ExtensionT = TypeVar("ExtensionT", bound=EngineExtension)
 
@@ -140,15 +140,15 @@ class Engine:
         statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         """Open the connection. Callers use `open_writer` or one of the `*_reader` class methods."""
-        self.path, self._is_reader, self._never_retries_errors_on_primary = path, reader, errors_are_final
-        self._is_primary_reader = on_primary
+        self.path, self._is_read_only, self._are_query_errors_final = path, reader, errors_are_final
+        self._is_reader_on_primary = on_primary
         self.running_query: Query | None = None
         self.in_transaction = self.is_on_event_loop = False
-        self.extension_handlers_by_sql: dict[str, Callable[[Statement], TransactionJob]] = {}
+        self.extension_handlers_by_sql: dict[str, Callable[[Statement], TransactionCallback]] = {}
         self._has_changed_pragmas = self._transaction_has_written = self._has_savepoint = (
             self._wrote_before_subtransaction
         ) = False
-        self._row_id_before_transaction = self._row_id_before_subtransaction = 0
+        self._last_rowid_before_transaction = self._last_rowid_before_subtransaction = 0
         self._change_counters = (0, 0, 0)
         self.authorizer = Authorizer()
         self._commit_notifier = CommitNotifier(on_commit)
@@ -159,7 +159,7 @@ class Engine:
         except (apsw.Error, MemoryError) as error:
             raise translate_error(error, path) from error
         try:
-            self.internal_sql = InternalSql(self.connection, self.authorizer)
+            self.internal_sql = InternalSqlRunner(self.connection, self.authorizer)
             self._point_statement_detector = PointStatementDetector(self.internal_sql)
             self.tracer = QueryTracer(
                 self.connection,
@@ -171,8 +171,8 @@ class Engine:
                 statements=statements,
             )
             if not in_process:  # an in-process reader forwards queries that need them to its replica
-                add_functions(self.connection)
-                self.connection.create_scalar_function("changes", self.tracer.session_change_count, 0)
+                register_sql_functions(self.connection)
+                self.connection.create_scalar_function("changes", self.tracer.sql_changes_function, 0)
             if on_primary:
                 self.connection.create_scalar_function("total_changes", lambda: self._change_counters[2], 0)
             self._extensions = self.tracer.extensions = tuple(create(self) for create in extensions)
@@ -184,7 +184,7 @@ class Engine:
                 path, self.connection, self.authorizer, self.tracer, self._size
             )
             self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal_sql)
-            self._d1_metadata = D1MetadataTracker(self.connection, self.internal_sql)
+            self._d1_metadata_tracker = D1MetadataTracker(self.connection, self.internal_sql)
         except (apsw.Error, MemoryError) as error:
             self.connection.close(True)  # the error's traceback would keep the file open
             raise translate_error(error, path) from error
@@ -236,7 +236,7 @@ class Engine:
         return cls(path, flags, None, config, extensions, reader=True, errors_are_final=True, on_primary=True)
 
     @classmethod
-    def open_in_process_reader(
+    def open_reader_in_client_process(
         cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
     ) -> Self:
         """Open a reader in an application's process. It sets no heap limit and does not wait for locks."""
@@ -292,20 +292,20 @@ class Engine:
         try:
             # This test saves three calls in a point read.
             if query.dialect is Dialect.RAYLITE is self._d1_limits.last_query_dialect:
-                self._run(query)
+                self._run_query(query)
             else:
                 with self._d1_limits.enforce(query.dialect):
-                    self._run(query)
+                    self._run_query(query)
         except QUERY_ERRORS as caught:
             if self._commit_notifier.is_commit_callback_unfinished:
                 raise
             problem = self._handle_failure(caught)
         trace.end_query()
         self._result_batcher.sink = None
-        if trace.needs_writer and query.only_reads and self._is_primary_reader:
+        if trace.needs_writer and query.only_reads and self._is_reader_on_primary:
             trace.needs_writer, problem = False, refusal
         if trace.wrote and not self.in_transaction and not (problem and query.transaction):
-            self.publish_change_counters()
+            self.save_change_counters_for_readers()
         self._has_changed_pragmas = self._has_changed_pragmas or self.authorizer.saw_pragma_setting
         self._transaction_has_written = self.in_transaction and (self._transaction_has_written or trace.wrote)
         if self._has_changed_pragmas and not self.in_transaction:
@@ -329,10 +329,10 @@ class Engine:
         The queries must be cacheable SQL, and none may be a script.
 
         Raises:
-            GroupRolledBack: A query failed, or would have failed if it had been committed separately. None took effect.
+            GroupCommitRolledBack: A query failed, or would have failed if it had been committed separately. None took effect.
         """
         if self._commit_notifier.has_undelivered_commit:
-            raise GroupRolledBack(None)
+            raise GroupCommitRolledBack(None)
         finished: list[tuple[list[StatementRun], bool]] = []
         committed, result_bytes, row_id = False, 0, self.tracer.last_row_id
         self._commit_notifier.defers_commit_callback = True
@@ -343,8 +343,8 @@ class Engine:
                 validate_query(query)
                 self.tracer.start_query(query.mode, seconds, query.number, recalls=query.recalls)
                 with self._d1_limits.enforce(query.dialect):
-                    self._run_with_write_hooks(query)
-                if self.tracer.wrote and self.violates_foreign_key:
+                    self._run_with_extension_write_hooks(query)
+                if self.tracer.wrote and self.has_deferred_foreign_key_violation:
                     raise apsw.ConstraintError("a query in the group commit violates a deferred foreign key")
                 result_bytes += self.tracer.result_limits.used_bytes
                 if result_bytes > limits.MAX_GROUP_COMMIT_RESULT_BYTES:
@@ -366,12 +366,12 @@ class Engine:
         if not (committed or changed):
             self._reset_after_rollback(row_id)
             self._commit_notifier.deliver_deferred_commit(())
-            raise GroupRolledBack(cause)
-        self.publish_change_counters()
+            raise GroupCommitRolledBack(cause)
+        self.save_change_counters_for_readers()
         executions: list[ExecutionResult] = []
         for done, wrote in finished:
             if changed:
-                set_changed_database_flags(done)
+                flag_statements_that_changed_db(done)
             executions.append(ExecutionResult([one.result(size) for one in done], wrote))
         self._commit_notifier.deliver_deferred_commit(executions)
         return executions
@@ -399,7 +399,7 @@ class Engine:
         """Roll back the interactive transaction, if one is open."""
         if self.in_transaction:
             self.in_transaction = False
-            self._reset_after_rollback(self._row_id_before_transaction)
+            self._reset_after_rollback(self._last_rowid_before_transaction)
             if self.connection.in_transaction:
                 self.internal_sql.execute_idempotent("ROLLBACK")
             if self._has_changed_pragmas:
@@ -418,7 +418,7 @@ class Engine:
             self._transaction_has_written,
             False,
         )
-        self._row_id_before_subtransaction = self.tracer.last_row_id
+        self._last_rowid_before_subtransaction = self.tracer.last_row_id
         try:
             self.internal_sql.execute_idempotent(BEGIN_SUBTRANSACTION_SQL)
         except QUERY_ERRORS as caught:
@@ -435,11 +435,13 @@ class Engine:
         try:
             if not keep:
                 self.internal_sql.execute_idempotent(ROLLBACK_SUBTRANSACTION_SQL)
-                self._reset_after_rollback(self._row_id_before_subtransaction)
+                self._reset_after_rollback(self._last_rowid_before_subtransaction)
             self.internal_sql.execute_idempotent(RELEASE_SUBTRANSACTION_SQL)
             if self._has_changed_pragmas:
                 self.internal_sql.reset_pragmas()
-                enforce_foreign_keys(self.connection, True)  # the PRAGMA has no effect in a transaction
+                set_foreign_key_enforcement(
+                    self.connection, True
+                )  # the PRAGMA has no effect in a transaction
                 self._has_changed_pragmas = False
         except QUERY_ERRORS as caught:
             self._roll_back_and_raise(caught)
@@ -448,7 +450,7 @@ class Engine:
         )
 
     @property
-    def violates_foreign_key(self) -> bool:
+    def has_deferred_foreign_key_violation(self) -> bool:
         """Whether a deferred foreign key would make the commit fail."""
         return bool(self.connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 
@@ -461,9 +463,9 @@ class Engine:
                 return extension
         raise LookupError(f"the engine has no {kind.__name__}")
 
-    def execute_job(
+    def call_in_write_transaction(
         self,
-        job: TransactionJob,
+        job: TransactionCallback,
         seconds: float,
         refusal: Error | None = None,
         poll: Callable[[], None] | None = None,
@@ -488,9 +490,9 @@ class Engine:
         if refusal is not None:
             return ExecutionResult([], False, refusal)
         trace, problem = self.tracer, None
-        trace.start_job(seconds, poll, keeps_results=keeps_results)
+        trace.start_bulk_job(seconds, poll, keeps_results=keeps_results)
         try:
-            self._run_job(job)
+            self._call_in_transaction(job)
         except QUERY_ERRORS as caught:
             problem = self.authorizer.last_refusal_error or self._translate_error(caught)
             trace.discard_current_statement()
@@ -499,16 +501,16 @@ class Engine:
         trace.end_query()
         done, trace.finished_statements = trace.finished_statements, []
         if changed := self._commit_notifier.deliver_pending_commit():
-            set_changed_database_flags(done)
+            flag_statements_that_changed_db(done)
         if self.authorizer.saw_pragma_setting or not enforces_foreign_keys(self.connection):
             self.internal_sql.reset_pragmas()
         size = self._size.current_bytes()
         return ExecutionResult([one.result(size) for one in done], changed, problem)
 
     def run_statement(self, sql: str) -> None:
-        """Run one client-supplied statement inside `execute_job`, with all the checks that apply to a query."""
+        """Run one client-supplied statement inside `call_in_write_transaction`, with all the checks that apply to a query."""
         with self.extension_hooks_for_statement(sql):
-            self._run_sql(sql)
+            self._run_sql_without_parameters(sql)
 
     def extension_hooks_for_statement(self, sql: str) -> AbstractContextManager[None]:
         """Return a context manager that lets extensions, such as the change feed, act before and after `sql` runs.
@@ -516,10 +518,10 @@ class Engine:
         A job must run its own schema changes inside it.
         """
         watchers = [one for one in self._extensions if one.should_wrap_statement(sql)]
-        return self._run_in_extension_hooks(watchers, sql) if watchers else _NULL_CONTEXT
+        return self._wrap_in_extension_hooks(watchers, sql) if watchers else _NULL_CONTEXT
 
     @contextlib.contextmanager
-    def observe_compilation(
+    def observe_statement_compilation(
         self,
         authorize: Callable[[int, str | None, str | None, str | None, str | None], int],
         after_compile: Callable[[apsw.Cursor], None],
@@ -583,17 +585,17 @@ class Engine:
         """
         if counters is not self._change_counters:
             self._change_counters = counters
-            self.tracer.write_connection_change_count = counters[1]
+            self.tracer.rows_changed_by_last_write = counters[1]
             self.tracer.last_row_id = counters[0]
             self.connection.set_last_insert_rowid(counters[0])
             self._size.invalidate()
 
-    def publish_change_counters(self) -> None:
+    def save_change_counters_for_readers(self) -> None:
         """Save the last rowid and the change counts after a client's write, for other threads to read."""
         # As in SQLite and D1, the rowid of an insert that failed later still counts.
         row_id = (
             self.connection.last_insert_rowid()
-            if self.tracer.session_counters is None
+            if self.tracer.session_last_rowid_and_changes is None
             else self.tracer.last_row_id
         )
         counter = self.tracer.change_counter
@@ -660,7 +662,7 @@ class Engine:
         )
 
     @property
-    def cached_size_bytes(self) -> int:
+    def last_known_database_bytes(self) -> int:
         """The size of the database after the last commit or query. Any thread may read this."""
         return self._size.cached_bytes
 
@@ -679,7 +681,7 @@ class Engine:
             raise translate_error(error, self.path) from error
         return [] if found == ["ok"] else found
 
-    def compute_digest(self) -> tuple[int, str]:
+    def compute_database_digest(self) -> tuple[int, str]:
         """Return the page count and a digest of all pages of one snapshot."""
         try:
             return digest_database_pages(self.connection, self.internal_sql, self._size.page_bytes)
@@ -722,7 +724,7 @@ class Engine:
         for extension in self._extensions:
             extension.after_write()
 
-    def _run_job(self, job: TransactionJob) -> None:
+    def _call_in_transaction(self, job: TransactionCallback) -> None:
         self._point_statement_detector.is_schema_version_current = False
         self._prepare_extensions_for_write()
         self._notify_transaction_start()
@@ -749,7 +751,7 @@ class Engine:
                 run.changed_database |= run.database_bytes_after is None  # D1 measures its own flag
 
     @contextlib.contextmanager
-    def _run_in_extension_hooks(self, watchers: Sequence[EngineExtension], sql: str) -> Generator[None]:
+    def _wrap_in_extension_hooks(self, watchers: Sequence[EngineExtension], sql: str) -> Generator[None]:
         with self._ensure_transaction(sql), contextlib.ExitStack() as stack:
             for extension in watchers:
                 stack.enter_context(extension.wrap_statement(sql))
@@ -799,42 +801,42 @@ class Engine:
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
         return is_single and not self._has_changed_pragmas
 
-    def _run(self, query: Query) -> None:
+    def _run_query(self, query: Query) -> None:
         if query.transaction:
             self._run_in_interactive_transaction(query)
         elif query.mode is Mode.SCRIPT:
             self._run_script(query.statements[0].sql)
         elif query.mode is not Mode.RUN or query.statements[0].tables:
             self._run_batch(query)
-        elif self._is_reader:
+        elif self._is_read_only:
             self._run_statements(query)
         elif query.statements[0].sql in self.extension_handlers_by_sql and query.dialect is Dialect.RAYLITE:
-            self._run_extension_command(query.statements[0])
+            self._run_statement_via_extension(query.statements[0])
         else:
-            self._run_with_write_hooks(query)
+            self._run_with_extension_write_hooks(query)
 
     def _run_batch(self, query: Query) -> None:
-        if self._is_reader:
+        if self._is_read_only:
             self.internal_sql.execute("BEGIN")
             self._run_statements(query)
             self.internal_sql.execute(COMMIT_SQL)
         else:
             self._begin()
-            self._run_with_write_hooks(query)
+            self._run_with_extension_write_hooks(query)
             self._commit()
         if self._commit_notifier.deliver_pending_commit():
-            set_changed_database_flags(self.tracer.finished_statements)
+            flag_statements_that_changed_db(self.tracer.finished_statements)
 
-    def _run_extension_command(self, statement: Statement) -> None:
+    def _run_statement_via_extension(self, statement: Statement) -> None:
         job = self.extension_handlers_by_sql[statement.sql](statement)
-        self.tracer.start_write()
-        self._run_job(job)
-        self.tracer.record_skipped_statement(statement.sql)
+        self.tracer.authorize_and_record_write()
+        self._call_in_transaction(job)
+        self.tracer.record_emulated_statement(statement.sql)
 
     def _run_in_interactive_transaction(self, query: Query) -> None:
         """Run the next query of an interactive transaction. The first query opens the transaction."""
         if not query.step:
-            self._row_id_before_transaction = self.tracer.last_row_id
+            self._last_rowid_before_transaction = self.tracer.last_row_id
             self._begin()
             self.in_transaction = True
         if not self.in_transaction:
@@ -851,16 +853,18 @@ class Engine:
             self._has_savepoint = True
             enforced = enforces_foreign_keys(self.connection)
             try:
-                self._run_with_write_hooks(query)
+                self._run_with_extension_write_hooks(query)
             except QUERY_ERRORS:
-                enforce_foreign_keys(self.connection, enforced)  # a savepoint does not restore settings
+                set_foreign_key_enforcement(
+                    self.connection, enforced
+                )  # a savepoint does not restore settings
                 raise
             self.internal_sql.execute(RELEASE_SAVEPOINT_SQL)
             self._has_savepoint = False
         else:
             self.authorizer.allows_savepoints = True
-            self._run_with_write_hooks(query)
-        set_changed_database_flags(self.tracer.finished_statements)
+            self._run_with_extension_write_hooks(query)
+        flag_statements_that_changed_db(self.tracer.finished_statements)
 
     def _needs_savepoint(self, query: Query) -> bool:
         """Return whether the query needs a savepoint, because a failure could leave some of its changes.
@@ -871,7 +875,7 @@ class Engine:
             return True
         return self.extension_hooks_for_statement(sql) is not _NULL_CONTEXT
 
-    def _run_with_write_hooks(self, query: Query) -> None:
+    def _run_with_extension_write_hooks(self, query: Query) -> None:
         """Run a query's statements.
 
         If an extension records writes, as the change feed does, the statements run in a transaction, between that
@@ -892,21 +896,23 @@ class Engine:
     def _run_statements(self, query: Query) -> None:
         """Run the query's statements in the open transaction, or in autocommit mode if there is none."""
         if query.dialect is Dialect.D1:
-            self.tracer.apply_d1_rules(self._d1_metadata, self._d1_limits)
+            self.tracer.enable_d1_limits_and_metadata(self._d1_metadata_tracker, self._d1_limits)
         if query.mode is Mode.MANY:
             self._run_for_each_parameter_row(query.statements[0])
             self.tracer.parameter_row_number = 0  # a later failure is not caused by the last row
             return
         for statement in query.statements:
             if statement.is_own:
-                self.tracer.result_limits.apply_default_limits()
+                self.tracer.result_limits.relax_limits_to_defaults()
             if statement.batch_bytes and query.mode is Mode.RUN:
-                self.tracer.split_off_first_batch = partial(self._result_batcher.yield_first_batch, statement)
+                self.tracer.first_row_batch_selector = partial(
+                    self._result_batcher.yield_first_batch, statement
+                )
             try:
                 if statement.raw_text:
                     self._run_with_undecoded_text(statement)
                 elif statement.tables:
-                    self._run_select_and_dump_tables(statement)
+                    self._run_select_and_append_table_rows(statement)
                 elif not self.tracer.run_cached_statement(self.cursor_without_exec_trace, statement):
                     self._run_uncached_statement(statement)
             except UnicodeDecodeError:
@@ -915,9 +921,9 @@ class Engine:
                     raise
                 self.tracer.result_limits.subtract_rows(failed.rows)
                 self.tracer.discard_current_statement()
-                self._run_with_custom_decoding(statement, decode_with_replacement)
+                self._run_with_text_decoder(statement, decode_with_replacement)
 
-    def _run_select_and_dump_tables(self, statement: Statement) -> None:
+    def _run_select_and_append_table_rows(self, statement: Statement) -> None:
         """Run a SELECT, then append to its result every row of each table that `statement.tables` names.
 
         An empty row precedes the rows of each table.
@@ -938,14 +944,14 @@ class Engine:
 
     def _run_with_undecoded_text(self, statement: Statement) -> None:
         if can_be_subquery(statement.sql):
-            self._run_with_custom_decoding(statement, decode_as_latin1)
+            self._run_with_text_decoder(statement, decode_as_latin1)
             return
-        self.tracer.split_off_first_batch = None
+        self.tracer.first_row_batch_selector = None
         self._run_uncached_statement(statement)
         run = self.tracer.finished_statements[-1]
-        run.rows = [*map(row_to_raw_text, run.rows)]
+        run.rows = [*map(reinterpret_row_text_as_latin1, run.rows)]
 
-    def _run_with_custom_decoding(self, statement: Statement, decode: TextDecoder) -> None:
+    def _run_with_text_decoder(self, statement: Statement, decode: TextDecoder) -> None:
         """Run a SELECT whose TEXT values may not be valid UTF-8, and decode them with `decode`.
 
         A wrapper query selects the values as blobs. The original is only compiled, so that it passes the usual checks.
@@ -955,7 +961,7 @@ class Engine:
         def compile_only(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             return trace.before_statement(cursor, sql, bindings) and not cursor.has_vdbe
 
-        if self._is_reader:
+        if self._is_read_only:
             self.internal_sql.reload_schema_if_changed()
         trace.set_sql(statement.sql)
         probe = self.connection.cursor()
@@ -966,12 +972,12 @@ class Engine:
             if trace.current_statement is None:  # the query is forwarded, or has exceeded its budget
                 raise
         if trace.current_statement is not None:
-            sql = wrap_query_to_select_blobs(
+            sql = wrap_select_to_cast_text_to_blob(
                 trace.current_statement.compiled_statement.sql,
                 len(trace.current_statement.compiled_statement.columns),
             )
             trace.collect_rows(
-                decode_tagged_rows(
+                decode_type_tagged_rows(
                     self.cursor_without_exec_trace.execute(sql, statement.params, can_cache=False), decode
                 )
             )
@@ -993,7 +999,7 @@ class Engine:
 
     def _run_uncached_statement(self, statement: Statement) -> None:
         """Compile, check and run a statement that is not in the statement cache."""
-        if self._is_reader:
+        if self._is_read_only:
             self._compile_and_run(statement)
         else:
             with self.extension_hooks_for_statement(statement.sql):
@@ -1005,10 +1011,10 @@ class Engine:
             False  # a schema change is never a cached statement
         )
         self.tracer.set_sql(sql)
-        compiled = is_cacheable(sql)
-        if self._is_reader and not compiled:  # a PRAGMA, maybe
+        compiled = may_use_statement_cache(sql)
+        if self._is_read_only and not compiled:  # a PRAGMA, maybe
             self.internal_sql.reload_schema_if_changed()
-        kept, before = compiled and are_params_cacheable(params), len(self.tracer.finished_statements)
+        kept, before = compiled and params_fit_statement_cache(params), len(self.tracer.finished_statements)
         self.authorizer.foreign_keys_pragma_value = None
         self.tracer.collect_rows(self._cursor.execute(sql, params, can_cache=kept))
         if self.in_transaction:
@@ -1017,7 +1023,7 @@ class Engine:
         if self.tracer.has_current_statement or len(self.tracer.finished_statements) == before:
             self.tracer.finish_statement()
         if compiled:
-            self.tracer.refresh_columns(statement)
+            self.tracer.refresh_result_column_names(statement)
         if kept:
             self.tracer.cache_last_statement()
 
@@ -1035,12 +1041,12 @@ class Engine:
                 "PRAGMA foreign_keys=OFF after a write in the same transaction",
                 "Foreign keys are still on. Run the PRAGMA before the first write.",
             )
-        enforce_foreign_keys(self.connection, is_pragma_value_on(value))
+        set_foreign_key_enforcement(self.connection, is_pragma_value_on(value))
 
     def _run_script(self, script: str) -> None:
         is_recorded = self._prepare_extensions_for_write()
         if not (is_recorded or any(one.should_wrap_script_statements(script) for one in self._extensions)):
-            self._run_sql(script)
+            self._run_sql_without_parameters(script)
             return
         self._point_statement_detector.is_schema_version_current = False
         self.tracer.set_sql(script)
@@ -1053,7 +1059,7 @@ class Engine:
             ):
                 self._run_on_traced_cursor(sql)
 
-    def _run_sql(self, sql: str) -> None:
+    def _run_sql_without_parameters(self, sql: str) -> None:
         """Run any number of statements without parameters."""
         self._point_statement_detector.is_schema_version_current = False
         self.tracer.set_sql(sql)
@@ -1077,16 +1083,16 @@ class Engine:
         may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(
             error, _ERRORS_FORWARDED_TO_PRIMARY
         )
-        if self._is_reader and not self._never_retries_errors_on_primary and may_succeed_on_writer:
+        if self._is_read_only and not self._are_query_errors_final and may_succeed_on_writer:
             self.tracer.needs_writer = True
-        elif self._is_primary_reader and isinstance(caught, apsw.ReadOnlyError):
+        elif self._is_reader_on_primary and isinstance(caught, apsw.ReadOnlyError):
             # A function or virtual table can write from within a statement that SQLite reports as read-only.
             self.tracer.needs_writer = True
         return self._error_after_partial_commit(refusal or error)
 
     def _translate_error(self, caught: Exception) -> Error:
         if isinstance(caught, apsw.InterruptError):
-            return self.tracer.deadline.stop_error or Interrupted("the query")
+            return self.tracer.deadline.interruption_error or Interrupted("the query")
         return translate_error(caught, self.path)
 
     def _is_next_statement_compile_error(self, caught: Exception) -> bool:
@@ -1110,7 +1116,7 @@ class Engine:
         done = self.tracer.finished_statements
         if self.tracer.query_mode in (Mode.BATCH, Mode.MANY):
             if self._commit_notifier.deliver_pending_commit():  # the error came after the commit
-                set_changed_database_flags(done)
+                flag_statements_that_changed_db(done)
                 return None
             done.clear()
             return error
@@ -1141,15 +1147,15 @@ class Engine:
         connection.set_commit_hook(self._commit_notifier.on_commit_start)
         connection.set_wal_hook(self._commit_notifier.on_wal_commit)
         mode = self.internal_sql.execute_idempotent("PRAGMA journal_mode")
-        if mode != [("wal",)] and not self._never_retries_errors_on_primary:
+        if mode != [("wal",)] and not self._are_query_errors_final:
             connection.close(True)
             reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
             raise Corrupt("the database file", self.path, reason)
-        self._size = DatabaseSize(self.path, connection, self.internal_sql, self._is_reader)
+        self._size = DatabaseSize(self.path, connection, self.internal_sql, self._is_read_only)
         self.internal_sql.execute_idempotent(
             f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_bytes}"
         )
-        self._commit_notifier.on_wal_frame_count = self._size.update_from_commit
+        self._commit_notifier.on_wal_frame_count_changed = self._size.update_from_commit
 
     def _new_cursor(self) -> Cursor:
         cursor = self.connection.cursor()

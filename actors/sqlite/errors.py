@@ -20,7 +20,7 @@ from raylite.policies.errors import (
 )
 
 _CORRUPT_ERRORS: Final = (apsw.CorruptError, apsw.NotADBError)
-_READ_ERROR_CODES: Final = frozenset(
+_DISK_READ_ERROR_CODES: Final = frozenset(
     (
         apsw.SQLITE_IOERR_READ,
         apsw.SQLITE_IOERR_SHORT_READ,
@@ -30,7 +30,7 @@ _READ_ERROR_CODES: Final = frozenset(
 )
 _DISK_ERRORS: Final = (apsw.FullError, apsw.IOError)
 _BUSY_ERRORS: Final = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.CantOpenError)
-_MEMORY_LIMIT_NAME_IN_ERRORS: Final = "the memory that the statement needs"
+_MEMORY_LIMIT_ERROR_TEXT: Final = "the memory that the statement needs"
 
 QUERY_ERRORS: Final = (apsw.Error, Error, UnicodeDecodeError, MemoryError)
 """The exceptions that a query's SQL, its values or the disk can cause. Any other exception is a bug in raylite."""
@@ -60,7 +60,7 @@ def _translate_sqlite_error(error: apsw.Error, path: str) -> Error:
     if code == apsw.SQLITE_CORRUPT_VTAB:  # an FTS5 table's content was changed without its index
         message += ". A virtual table's index does not match its content, so rebuild the index"
         return StatementError(message, code, error_offset(error))
-    if isinstance(error, _CORRUPT_ERRORS) or code in _READ_ERROR_CODES:
+    if isinstance(error, _CORRUPT_ERRORS) or code in _DISK_READ_ERROR_CODES:
         return Corrupt("the database file", path, message)
     if isinstance(error, apsw.NoMemError):
         return out_of_memory_error(heap_limit_bytes())
@@ -94,9 +94,9 @@ def out_of_memory_error(limit_bytes: int) -> LimitExceeded:
     Clients do not retry it, because the statement needs as much memory on any other node.
     """
     advice = "Process fewer or smaller rows in each statement."
-    return LimitExceeded(_MEMORY_LIMIT_NAME_IN_ERRORS, limit_bytes, limit_bytes, "bytes or more", advice)
+    return LimitExceeded(_MEMORY_LIMIT_ERROR_TEXT, limit_bytes, limit_bytes, "bytes or more", advice)
 
 
 def is_out_of_memory(error: Error | None) -> bool:
     """Return whether the error says that a statement ran out of memory."""
-    return isinstance(error, LimitExceeded) and error.what == _MEMORY_LIMIT_NAME_IN_ERRORS
+    return isinstance(error, LimitExceeded) and error.what == _MEMORY_LIMIT_ERROR_TEXT

@@ -31,7 +31,7 @@ class ExecutionResult(msgspec.Struct, frozen=True):
     cursor_id: str = ""
 
 
-class GroupRolledBack(Exception):
+class GroupCommitRolledBack(Exception):
     """A group commit was rolled back, so none of its queries took effect.
 
     Attributes:

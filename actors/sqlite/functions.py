@@ -27,18 +27,18 @@ _DJANGO_SCALAR_ARGUMENT_COUNTS: Final = {
     "md5": 1, "repeat": 2, "reverse": 1, "rpad": 3, "sha1": 1, "sha224": 1, "sha256": 1, "sha384": 1, "sha512": 1,
 }  # fmt: skip
 """Django's scalar functions that SQLite lacks, with their numbers of arguments."""
-_FOLDING_AGGREGATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
+_REDUCERS_BY_AGGREGATE_NAME: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "any_value": lambda result, _: result,
     "bit_and": lambda result, value: result & value,
     "bit_or": lambda result, value: result | value,
     "bit_xor": lambda result, value: result ^ value,
 }
 """Django's aggregate functions by name, each with the function that combines the result so far with the next value."""
-_FUNCTIONS_WITH_LENGTH_ARGUMENT: Final = frozenset(("lpad", "repeat", "rpad"))
+_PAD_AND_REPEAT_FUNCTIONS: Final = frozenset(("lpad", "repeat", "rpad"))
 """Functions whose argument sets the length of the result. Without a limit, Python would use up all memory."""
 _DETERMINISTIC_INNOCUOUS_FLAGS: Final = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
 """Flags that allow a function in a schema, even in an untrusted one."""
-_SYNTAX_SPECIAL_IN_REGEX_MODULE: Final = re.compile(
+_REGEX_SYNTAX_TO_ESCAPE_PATTERN: Final = re.compile(
     r"(?P<escape>\\N\{[^}]*\}|\\.)|\{(?!\d*,?\d*\})|\[\[(?=:)", re.DOTALL
 )
 """Matches syntax that is literal in `re` but special in `regex`: the braces of fuzzy matching, and POSIX classes."""
@@ -56,13 +56,13 @@ class _Variance:
     """
 
     def __init__(self, *, sample: bool, root: bool) -> None:
-        self._bessel_correction, self._result_exponent = int(sample), 0.5 if root else 1.0
+        self._bessel_correction, self._variance_or_stddev_exponent = int(sample), 0.5 if root else 1.0
         self._count, self._mean, self._sum_of_squared_deviations = 0, 0.0, 0.0
 
     def step(self, value: Any) -> None:
         """Add one row's value."""
         if value is not None:
-            number = float(_call_as_sql_function(float, value))
+            number = float(_call_raising_sqlite_errors(float, value))
             self._count += 1
             delta = number - self._mean
             self._mean += delta / self._count
@@ -71,7 +71,11 @@ class _Variance:
     def final(self) -> float | None:
         """Return the result, or None if there were too few values."""
         count = self._count - self._bessel_correction
-        return (self._sum_of_squared_deviations / count) ** self._result_exponent if count > 0 else None
+        return (
+            (self._sum_of_squared_deviations / count) ** self._variance_or_stddev_exponent
+            if count > 0
+            else None
+        )
 
 
 class _FoldingAggregate:
@@ -85,7 +89,9 @@ class _FoldingAggregate:
         """Add one row's value."""
         if value is not None:
             self._result = (
-                value if self._result is None else _call_as_sql_function(self._fold, self._result, value)
+                value
+                if self._result is None
+                else _call_raising_sqlite_errors(self._fold, self._result, value)
             )
 
     def final(self) -> Any:
@@ -99,7 +105,7 @@ def _uuid7() -> str:
     return f"{number & ~(0xF << 76 | 3 << 62) | 7 << 76 | 2 << 62:032x}"
 
 
-def add_functions(connection: Connection) -> None:
+def register_sql_functions(connection: Connection) -> None:
     """Register all of this module's SQL functions on a connection."""
     for name, count in _DJANGO_SCALAR_ARGUMENT_COUNTS.items():
         connection.create_scalar_function(
@@ -107,7 +113,7 @@ def add_functions(connection: Connection) -> None:
         )
     connection.create_scalar_function(
         "django_regexp",
-        partial(_call_as_sql_function, _regexp_matches),
+        partial(_call_raising_sqlite_errors, _regexp_matches),
         2,
         flags=_DETERMINISTIC_INNOCUOUS_FLAGS,
     )
@@ -115,7 +121,7 @@ def add_functions(connection: Connection) -> None:
     connection.create_scalar_function("uuid4", lambda: str(uuid4()), 0)
     connection.create_scalar_function("uuidv4", lambda: uuid4().hex, 0)
     connection.create_scalar_function("uuidv7", _uuid7, 0)
-    for name, fold in _FOLDING_AGGREGATES.items():
+    for name, fold in _REDUCERS_BY_AGGREGATE_NAME.items():
         connection.create_aggregate_function(name, partial(_FoldingAggregate, fold), 1)
     for name, root in (("var", False), ("stddev", True)):
         for end, sample in (("pop", False), ("samp", True)):
@@ -153,12 +159,12 @@ class _DjangoFunctionCollector:
 
 
 def _call_django_with_size_limit(name: str, *values: Any) -> Any:
-    if name in _FUNCTIONS_WITH_LENGTH_ARGUMENT:
+    if name in _PAD_AND_REPEAT_FUNCTIONS:
         count = max([one for one in values if isinstance(one, int)], default=0)
         longest = max([len(one) for one in values if isinstance(one, str | bytes)], default=0)
         if count * longest > limits.VALUE_BYTES:
             raise apsw.TooBigError("string or blob too big")
-    return _call_as_sql_function(_call_django_function, name, *values)
+    return _call_raising_sqlite_errors(_call_django_function, name, *values)
 
 
 def _call_django_function(name: str, *values: Any) -> Any:
@@ -180,7 +186,7 @@ def _regexp_matches(text: object, pattern: str | None) -> bool | None:
         )
     re.compile(pattern)  # reject the patterns that `re` rejects
     search: Callable[..., object] = importlib.import_module("regex").search
-    escaped = _SYNTAX_SPECIAL_IN_REGEX_MODULE.sub(
+    escaped = _REGEX_SYNTAX_TO_ESCAPE_PATTERN.sub(
         lambda match: match["escape"] or f"{match[0][:-1]}\\{match[0][-1]}", pattern
     )
     return search(escaped, str(text), timeout=limits.PATTERN_SECONDS) is not None
@@ -201,7 +207,7 @@ def _regex_repeat_nesting_depth(pattern: str) -> int:
     return max(depths)
 
 
-def _call_as_sql_function(function: Callable[..., Any], *values: Any) -> Any:
+def _call_raising_sqlite_errors(function: Callable[..., Any], *values: Any) -> Any:
     """Call a Python function that implements a SQL function.
 
     Raise `apsw.SQLError` if it raises, or returns a value that SQLite cannot store.

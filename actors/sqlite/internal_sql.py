@@ -10,27 +10,27 @@ import apsw
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.authorizer import (
-    RESET_SETTINGS_STATEMENTS,
+    RESET_PRAGMA_STATEMENTS,
     Authorizer,
 )
 from raylite.policies.query import Value
 
 _MAX_STATEMENT_ATTEMPTS: Final = 3
 _OUT_OF_MEMORY_RETRY_SECONDS: Final = 0.05
-_SECRET_SQL_SUFFIX: Final = secrets.token_hex(8)
+_STATEMENT_CACHE_SECRET: Final = secrets.token_hex(8)
 """A random token that keeps a user's SQL from matching an internal statement in the statement cache."""
-BEGIN_SQL: Final = f"BEGIN IMMEDIATE -- {_SECRET_SQL_SUFFIX}"
-COMMIT_SQL: Final = f"COMMIT -- {_SECRET_SQL_SUFFIX}"
-SAVEPOINT_SQL: Final = f"SAVEPOINT s_{_SECRET_SQL_SUFFIX}"
-RELEASE_SAVEPOINT_SQL: Final = f"RELEASE s_{_SECRET_SQL_SUFFIX}"
-ROLLBACK_TO_SAVEPOINT_SQL: Final = f"ROLLBACK TO s_{_SECRET_SQL_SUFFIX}"
-BEGIN_SUBTRANSACTION_SQL: Final = f"SAVEPOINT c_{_SECRET_SQL_SUFFIX}"
-RELEASE_SUBTRANSACTION_SQL: Final = f"RELEASE c_{_SECRET_SQL_SUFFIX}"
-ROLLBACK_SUBTRANSACTION_SQL: Final = f"ROLLBACK TO c_{_SECRET_SQL_SUFFIX}"
-PAGE_COUNT_SQL: Final = f"PRAGMA page_count -- {_SECRET_SQL_SUFFIX}"
-FREELIST_COUNT_SQL: Final = f"PRAGMA freelist_count -- {_SECRET_SQL_SUFFIX}"
-SCHEMA_VERSION_SQL: Final = f"PRAGMA schema_version -- {_SECRET_SQL_SUFFIX}"
-_RELOAD_SCHEMA_SQL: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_SECRET_SQL_SUFFIX}"
+BEGIN_SQL: Final = f"BEGIN IMMEDIATE -- {_STATEMENT_CACHE_SECRET}"
+COMMIT_SQL: Final = f"COMMIT -- {_STATEMENT_CACHE_SECRET}"
+SAVEPOINT_SQL: Final = f"SAVEPOINT s_{_STATEMENT_CACHE_SECRET}"
+RELEASE_SAVEPOINT_SQL: Final = f"RELEASE s_{_STATEMENT_CACHE_SECRET}"
+ROLLBACK_TO_SAVEPOINT_SQL: Final = f"ROLLBACK TO s_{_STATEMENT_CACHE_SECRET}"
+BEGIN_SUBTRANSACTION_SQL: Final = f"SAVEPOINT c_{_STATEMENT_CACHE_SECRET}"
+RELEASE_SUBTRANSACTION_SQL: Final = f"RELEASE c_{_STATEMENT_CACHE_SECRET}"
+ROLLBACK_SUBTRANSACTION_SQL: Final = f"ROLLBACK TO c_{_STATEMENT_CACHE_SECRET}"
+PAGE_COUNT_SQL: Final = f"PRAGMA page_count -- {_STATEMENT_CACHE_SECRET}"
+FREELIST_COUNT_SQL: Final = f"PRAGMA freelist_count -- {_STATEMENT_CACHE_SECRET}"
+SCHEMA_VERSION_SQL: Final = f"PRAGMA schema_version -- {_STATEMENT_CACHE_SECRET}"
+_RELOAD_SCHEMA_SQL: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_STATEMENT_CACHE_SECRET}"
 _CACHEABLE_STATEMENTS: Final = frozenset(
     (
         BEGIN_SQL,
@@ -45,18 +45,18 @@ _CACHEABLE_STATEMENTS: Final = frozenset(
 ) | {BEGIN_SUBTRANSACTION_SQL, RELEASE_SUBTRANSACTION_SQL}
 
 
-def add_secret_cache_comment(sql: str) -> str:
+def mark_as_cacheable_internal_sql(sql: str) -> str:
     """Add a secret comment to raylite's own SQL, so that it is safe to keep in the statement cache.
 
     A cached statement skips the authorizer, so no user must be able to send the same text.
     """
-    return f"{sql} -- {_SECRET_SQL_SUFFIX}"
+    return f"{sql} -- {_STATEMENT_CACHE_SECRET}"
 
 
-class InternalSql:
+class InternalSqlRunner:
     """Runs raylite's own statements on one connection, bypassing the authorizer. It raises APSW's errors.
 
-    Only SQL with the secret comment from `add_secret_cache_comment` is cached. SQLite does not authorize a cached
+    Only SQL with the secret comment from `mark_as_cacheable_internal_sql` is cached. SQLite does not authorize a cached
     statement again, so a user could otherwise bypass the authorizer by sending the same text.
     """
 
@@ -74,11 +74,13 @@ class InternalSql:
     def execute_with_params(self, sql: str, *params: Value) -> list[Row]:
         """Run a statement with parameters and return its rows.
 
-        It is cached if it comes from `add_secret_cache_comment`.
+        It is cached if it comes from `mark_as_cacheable_internal_sql`.
         """
         self._authorizer.is_bypassed = True
         try:
-            return list(self._connection.execute(sql, params, can_cache=sql.endswith(_SECRET_SQL_SUFFIX)))
+            return list(
+                self._connection.execute(sql, params, can_cache=sql.endswith(_STATEMENT_CACHE_SECRET))
+            )
         finally:
             self._authorizer.is_bypassed = False
 
@@ -118,5 +120,5 @@ class InternalSql:
 
     def reset_pragmas(self) -> None:
         """Reset every setting that a user's PRAGMA can change."""
-        for statement in RESET_SETTINGS_STATEMENTS:
+        for statement in RESET_PRAGMA_STATEMENTS:
             self.execute_idempotent(statement)

@@ -12,12 +12,12 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.sqlite.authorizer import is_cacheable
-from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSql
+from raylite.actors.sqlite.authorizer import may_use_statement_cache
+from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSqlRunner
 from raylite.policies import limits
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Statement
-from raylite.policies.sql.validation import are_params_cacheable
+from raylite.policies.sql.validation import params_fit_statement_cache
 
 _UNBOUNDED_WORK_OPCODE_PATTERN: Final = re.compile(
     r"Next|Prev|Program|Func|Gosub|Yield|RowSet|Sorter|Ephemeral|Autoindex|^Count|^Clear|^V[A-Z]"
@@ -40,7 +40,7 @@ class PointStatementDetector:
         is_schema_version_current: The engine clears this whenever it runs something that can change the schema.
     """
 
-    def __init__(self, internal: InternalSql) -> None:
+    def __init__(self, internal: InternalSqlRunner) -> None:
         self._internal_sql = internal
         self._plan_kinds_by_sql: SqlCache[_PlanKind] = SqlCache(limits.SQL_CACHE_ENTRIES)
         self._schema_version = -1
@@ -50,7 +50,7 @@ class PointStatementDetector:
         """Return whether the statement is known to touch only a fixed number of rows under the current schema."""
         if self._plan_kinds_by_sql.get(
             statement.sql
-        ) is not _PlanKind.POINT_STATEMENT or not are_params_cacheable(statement.params):
+        ) is not _PlanKind.POINT_STATEMENT or not params_fit_statement_cache(statement.params):
             return False
         try:
             return not self._reset_if_schema_changed()
@@ -65,7 +65,7 @@ class PointStatementDetector:
         sql = statement.sql
         plan = self._plan_kinds_by_sql.get(sql)
         if plan is None:
-            if len(sql) <= _MAX_INSPECTED_SQL_CHARACTERS and is_cacheable(sql):
+            if len(sql) <= _MAX_INSPECTED_SQL_CHARACTERS and may_use_statement_cache(sql):
                 self._plan_kinds_by_sql.put(sql, _PlanKind.NOT_YET_INSPECTED)
         elif plan is _PlanKind.NOT_YET_INSPECTED:
             try:

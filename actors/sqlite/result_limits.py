@@ -18,11 +18,11 @@ _RESULT_LIMIT_ADVICE: Final = (
     "Return fewer rows or columns in each query, for example with LIMIT. "
     "In Python, `stream()` and DB-API cursors read a SELECT of any size."
 )
-_MIN_ROW_BYTES: Final = 128
+_MIN_ESTIMATED_ROW_BYTES: Final = 128
 """The minimum size that is charged for a row in a result batch. Python needs about this much memory for any row."""
 _STATEMENT_OVERHEAD_BYTES: Final = 256
 """The size charged for each statement of a script, in addition to its rows."""
-_MAX_UNCOUNTED_COLUMN_NAME_CHARACTERS: Final = 4096
+_NEGLIGIBLE_COLUMN_NAME_CHARACTERS: Final = 4096
 """Column names count toward the result size once their total length exceeds this."""
 _WIDE_RESULT_COLUMN_THRESHOLD: Final = 32
 """The number of result columns above which the size limit of each value is lowered."""
@@ -36,18 +36,18 @@ class ResultLimits:
     Attributes:
         rows: The number of rows so far.
         used_bytes: The size of the results so far.
-        has_many_columns: Whether the limit for each value is lowered.
+        is_value_size_limit_lowered: Whether the limit for each value is lowered.
     """
 
     def __init__(self, connection: Connection, deadline: QueryDeadline, config: Config) -> None:
         self._connection, self._deadline, self._config = connection, deadline, config
         self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
         self.rows = self.used_bytes = self._column_name_bytes_per_row = 0
-        self._applies_d1_limits = self.has_many_columns = False
+        self._applies_d1_limits = self.is_value_size_limit_lowered = False
 
     def start(self) -> None:
         """Reset the counts for a new query."""
-        if self.has_many_columns:  # the previous query failed before it returned rows
+        if self.is_value_size_limit_lowered:  # the previous query failed before it returned rows
             self.restore_value_size_limit()
         self.rows = self.used_bytes = self._column_name_bytes_per_row = 0
         self._max_rows, self._max_bytes, self._applies_d1_limits = (
@@ -61,12 +61,12 @@ class ResultLimits:
         """Whether the results so far have too many rows or bytes."""
         return self.rows > self._max_rows or self.used_bytes > self._max_bytes
 
-    def batch_limits(self, batch_bytes: int) -> tuple[int, int]:
+    def max_batch_rows_and_bytes(self, batch_bytes: int) -> tuple[int, int]:
         """Return the row count and the size in bytes at which a cursor's batch of rows is full.
 
         The size is at most half of the result size limit, which leaves room for the row that fills the batch.
         """
-        rows = max(1, batch_bytes // _MIN_ROW_BYTES)
+        rows = max(1, batch_bytes // _MIN_ESTIMATED_ROW_BYTES)
         return min(rows, self._max_rows), max(1, min(batch_bytes, self._max_bytes // 2))
 
     def subtract_rows(self, rows: Iterable[Row]) -> None:
@@ -75,7 +75,7 @@ class ResultLimits:
             self.rows -= 1
             self.used_bytes -= row_bytes(row) + self._column_name_bytes_per_row
 
-    def apply_default_limits(self) -> None:
+    def relax_limits_to_defaults(self) -> None:
         """Raise the current query's result limits to at least the defaults, because raylite itself sent the query."""
         self._max_rows = max(self._max_rows, DEFAULT_CONFIG.result_rows)
         self._max_bytes = max(self._max_bytes, DEFAULT_CONFIG.result_bytes)
@@ -84,32 +84,32 @@ class ResultLimits:
         """Apply the result size limits of the Cloudflare D1-compatible HTTP API to the current query."""
         self._max_bytes, self._applies_d1_limits = min(self._max_bytes, limits.D1_RESULT_BYTES), True
 
-    def add_script_statement(self) -> None:
+    def count_script_statement_overhead(self) -> None:
         """Count a script's next statement before it runs. Raise `LimitExceeded` if the results are too large."""
         self.used_bytes += _STATEMENT_OVERHEAD_BYTES
         if self.used_bytes > self._max_bytes:
             raise self._too_large_error()
 
-    def add_columns(self, compiled: CompiledStatement) -> None:
+    def account_for_columns(self, compiled: CompiledStatement) -> None:
         """Add long column names to the result size, and lower the value size limit if there are many columns.
 
         SQLite can share one value between columns, but Python copies it for each. A row is allocated before
         it can be counted, so SQLite must enforce a limit that makes it fit in memory.
         """
-        count, names = len(compiled.columns), compiled.column_name_characters
+        count, names = len(compiled.columns), compiled.total_column_name_length
         self._column_name_bytes_per_row = 0
         if (
             count <= _WIDE_RESULT_COLUMN_THRESHOLD
-            and names <= _MAX_UNCOUNTED_COLUMN_NAME_CHARACTERS
-            and not self.has_many_columns
+            and names <= _NEGLIGIBLE_COLUMN_NAME_CHARACTERS
+            and not self.is_value_size_limit_lowered
         ):
             return
-        self.has_many_columns = count > _WIDE_RESULT_COLUMN_THRESHOLD
+        self.is_value_size_limit_lowered = count > _WIDE_RESULT_COLUMN_THRESHOLD
         if self._applies_d1_limits:  # D1's responses repeat the names in every row
             self._column_name_bytes_per_row = names
         most = (
             max(1 << 20, _WIDE_RESULT_COLUMN_THRESHOLD * limits.VALUE_BYTES // count)
-            if self.has_many_columns
+            if self.is_value_size_limit_lowered
             else limits.ROW_BYTES
         )
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, min(most, limits.ROW_BYTES))
@@ -130,7 +130,7 @@ class ResultLimits:
 
     def restore_value_size_limit(self) -> None:
         """Restore SQLite's limit on the size of a value, which was lowered for a result with many columns."""
-        self.has_many_columns = False
+        self.is_value_size_limit_lowered = False
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, limits.ROW_BYTES)
 
     def _too_large_error(self) -> LimitExceeded:

@@ -22,7 +22,7 @@ _WRITE_WITH_WHERE_PATTERN: Final = re.compile(r"\s*(UPDATE|DELETE)\b.*\bWHERE\b"
 _CREATE_OR_DROP_PATTERN: Final = re.compile(
     r"\s*(CREATE|DROP)\s+(?:UNIQUE\s+|VIRTUAL\s+)?(TABLE|VIEW|INDEX|TRIGGER)\b", re.IGNORECASE
 )
-_ROWS_READ_AND_WRITTEN_BY_DDL: Final[dict[tuple[str, str], tuple[int, int]]] = {
+_SCHEMA_ROW_COUNTS_BY_DDL_KIND: Final[dict[tuple[str, str], tuple[int, int]]] = {
     ("CREATE", "TABLE"): (1, 2),
     ("CREATE", "VIEW"): (1, 2),
     ("CREATE", "INDEX"): (2, 1),
@@ -56,8 +56,8 @@ def estimate_rows_read_and_written(
         return max(1, scanned, returned) if compiled.reads_rows else 0, 0
     match = _CREATE_OR_DROP_PATTERN.match(compiled.sql) if compiled.changes_schema else None
     read, written = (
-        (0, None) if match is None else _ROWS_READ_AND_WRITTEN_BY_DDL[match[1].upper(), match[2].upper()]
+        (0, None) if match is None else _SCHEMA_ROW_COUNTS_BY_DDL_KIND[match[1].upper(), match[2].upper()]
     )
-    if changes or compiled.has_exact_change_count:
+    if changes or compiled.change_count_covers_all_writes:
         written = changes
     return max(read, scanned, max(1, own_changes) if compiled.reads_rows else 0), written

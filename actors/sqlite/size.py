@@ -9,7 +9,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.internal_sql import PAGE_COUNT_SQL, InternalSql
+from raylite.actors.sqlite.internal_sql import PAGE_COUNT_SQL, InternalSqlRunner
 
 _WAL_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
@@ -21,8 +21,13 @@ class DatabaseSize:
     A writer updates it at each commit. A reader refreshes it after another connection has committed.
     """
 
-    def __init__(self, path: str, connection: Connection, internal: InternalSql, reader: bool) -> None:
-        self._path, self._connection, self._internal_sql, self._is_reader = path, connection, internal, reader
+    def __init__(self, path: str, connection: Connection, internal: InternalSqlRunner, reader: bool) -> None:
+        self._path, self._connection, self._internal_sql, self._is_read_connection = (
+            path,
+            connection,
+            internal,
+            reader,
+        )
         self._wal_descriptor: int | None = None
         self.page_bytes = internal.select_integer("PRAGMA page_size")
         self._page_count = internal.select_integer(PAGE_COUNT_SQL)
@@ -44,7 +49,7 @@ class DatabaseSize:
 
     def current_bytes(self) -> int:
         """Return the size in bytes as this connection sees it."""
-        if self._is_reader and self._connection.data_version() != self._data_version:
+        if self._is_read_connection and self._connection.data_version() != self._data_version:
             # The query has already succeeded, so a failure here only leaves the size stale.
             with contextlib.suppress(apsw.Error):
                 self._page_count = self._internal_sql.select_integer(PAGE_COUNT_SQL)

@@ -11,7 +11,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import translate_error
@@ -22,8 +22,8 @@ from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.status import DatabaseFileCheck
 
 _PAGES_PER_BACKUP_STEP: Final = 256
-_CLOSE_POLL_SECONDS: Final = 0.01
-_HEADER_FORMAT_VERSIONS_OFFSET: Final = 18
+_CLOSE_RETRY_INTERVAL_SECONDS: Final = 0.01
+_HEADER_READ_WRITE_VERSIONS_OFFSET: Final = 18
 _ROLLBACK_JOURNAL_FORMAT_VERSIONS: Final = bytes((1, 1))
 """The header's write and read versions in a database that is not in WAL mode (https://sqlite.org/fileformat2.html)."""
 
@@ -49,7 +49,7 @@ class Snapshot:
 
         Args:
             database: The database file.
-            first_page: Its page 1, which SQLite changes in a copy. Only `clone` needs it.
+            first_page: Its page 1, which SQLite changes in a copy. Only `copy_byte_for_byte` needs it.
             wal_bytes: Returns the current size of the WAL.
             most_wal_bytes: The size of the WAL at which a copy is aborted.
         """
@@ -80,9 +80,9 @@ class Snapshot:
         `Overloaded` if concurrent writes grow the WAL to its limit. After an error, `target` is unusable.
         """
         self._copy_pages_and_close(target, on_progress)
-        _write_at_offset(target, _HEADER_FORMAT_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_FORMAT_VERSIONS)
+        _write_at_offset(target, _HEADER_READ_WRITE_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_FORMAT_VERSIONS)
 
-    def clone(self, target: Path) -> None:
+    def copy_byte_for_byte(self, target: Path) -> None:
         """Copy the database to `target` byte for byte, and close the snapshot. This blocks.
 
         It raises the same errors as `copy`.
@@ -164,7 +164,7 @@ class OpenSnapshots:
         for snapshot in self._snapshots:
             snapshot.close()
             while not snapshot.is_connection_closed:
-                machine.current_machine.sleep(_CLOSE_POLL_SECONDS)
+                machine.current_machine.sleep(_CLOSE_RETRY_INTERVAL_SECONDS)
                 snapshot.close()
 
 
@@ -182,7 +182,7 @@ def _back_up_to_file(source: apsw.Connection, target: Path, on_progress: Callabl
 
 
 def _write_at_offset(target: Path, offset: int, data: bytes) -> None:
-    with translate_file_errors(target), target.open("r+b", buffering=0) as file:
+    with translate_temp_file_os_errors(target), target.open("r+b", buffering=0) as file:
         os.pwrite(file.fileno(), data, offset)
 
 
@@ -193,7 +193,9 @@ def _select_integer(connection: Connection, sql: str) -> int:
     raise AssertionError(f"{sql} returns a number")
 
 
-def check_database_file(engine: Engine, actor: str, region: str, position: Bookmark) -> DatabaseFileCheck:
+def check_file_integrity_and_digest(
+    engine: Engine, actor: str, region: str, position: Bookmark
+) -> DatabaseFileCheck:
     """Return the digest and the integrity check of a primary's or replica's file, which must be at `position`."""
-    pages, digest = engine.compute_digest()
+    pages, digest = engine.compute_database_digest()
     return DatabaseFileCheck(actor, region, str(position), pages, digest, tuple(engine.integrity_check()))

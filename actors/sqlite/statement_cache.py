@@ -17,8 +17,8 @@ class CompiledStatement(msgspec.Struct, frozen=True):
         readonly: Whether it leaves the database unchanged.
         changes_schema: Whether it is a schema statement.
         reads_rows: Whether it must read the rows that it returns or changes.
-        has_exact_change_count: Whether SQLite's change counter covers everything that it writes.
-        column_name_characters: The total length of the column names.
+        change_count_covers_all_writes: Whether SQLite's change counter covers everything that it writes.
+        total_column_name_length: The total length of the column names.
     """
 
     sql: str
@@ -26,8 +26,8 @@ class CompiledStatement(msgspec.Struct, frozen=True):
     readonly: bool
     changes_schema: bool
     reads_rows: bool
-    has_exact_change_count: bool
-    column_name_characters: int
+    change_count_covers_all_writes: bool
+    total_column_name_length: int
 
 
 class StatementCache(dict[str, CompiledStatement]):
@@ -46,7 +46,7 @@ class StatementCache(dict[str, CompiledStatement]):
         Only statements that select or change rows are kept, up to a length of `limits.MAX_CACHED_SQL_CHARACTERS`.
         """
         # A REINDEX with nothing to do is read-only and has no columns, but may write the next time.
-        is_plain = compiled.has_exact_change_count and (compiled.columns or not compiled.readonly)
+        is_plain = compiled.change_count_covers_all_writes and (compiled.columns or not compiled.readonly)
         if is_plain and len(sql) <= limits.MAX_CACHED_SQL_CHARACTERS:
             if len(self) >= self._max_statements:
                 self.clear()

@@ -69,7 +69,7 @@ class StatementRun:
         return Rows(self.compiled_statement.columns, self.rows, meta)
 
 
-def set_changed_database_flags(done: Iterable[StatementRun]) -> None:
+def flag_statements_that_changed_db(done: Iterable[StatementRun]) -> None:
     """Set `changed_database` on the writing statements of a transaction that changed the database.
 
     Statements in the Cloudflare D1 dialect are skipped, because their flag is measured separately.
@@ -77,5 +77,5 @@ def set_changed_database_flags(done: Iterable[StatementRun]) -> None:
     for one in done:
         if one.database_bytes_after is None:
             one.changed_database = not one.compiled_statement.readonly and (
-                one.total_changed_rows > 0 or not one.compiled_statement.has_exact_change_count
+                one.total_changed_rows > 0 or not one.compiled_statement.change_count_covers_all_writes
             )

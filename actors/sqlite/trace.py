@@ -20,9 +20,9 @@ from raylite.actors.sqlite.apsw_types import Connection, Cursor, Row
 from raylite.actors.sqlite.authorizer import (
     Authorizer,
     changes_rows,
-    changes_triggers,
-    is_cacheable,
+    creates_or_drops_trigger,
     is_vacuum,
+    may_use_statement_cache,
 )
 from raylite.actors.sqlite.commits import CommitNotifier
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
@@ -38,20 +38,20 @@ from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, StatementError
 from raylite.policies.features.vector_guard import check_vector_object_access
-from raylite.policies.features.vectors import VECTOR_OBJECT_PREFIX
+from raylite.policies.features.vectors import VECTOR_SCHEMA_OBJECT_PREFIX
 from raylite.policies.query import Mode, Statement, Value
 from raylite.policies.sql.tokens import is_empty_sql
-from raylite.policies.sql.validation import are_params_cacheable
+from raylite.policies.sql.validation import params_fit_statement_cache
 
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 """SQLite steps between deadline checks, about a millisecond. Each check takes the GIL."""
-_VM_STEPS_PER_CHECK_ON_EVENT_LOOP: Final = 250
+_EVENT_LOOP_VM_STEPS_PER_CALLBACK: Final = 250
 """SQLite steps between deadline checks on an event loop. One step can be slow, such as a function of a long string."""
-_ROWS_PER_DEADLINE_CHECK: Final = 16
+_PARAMETER_ROWS_PER_DEADLINE_CHECK: Final = 16
 """How many parameter rows of a `Mode.MANY` query (`executemany`) run between two deadline checks."""
 
 _CHANGES_CALL_PATTERN: Final = re.compile(r"\bchanges\s*\(", re.IGNORECASE)
-_NEEDS_WRITER_PATTERN: Final = re.compile(
+_PRIMARY_ONLY_SQL_PATTERN: Final = re.compile(
     r"\b(?:last_insert_rowid|changes|total_changes)\s*\(|'(?:localtime|utc)'", re.IGNORECASE
 )
 """Matches SQL that only the primary can answer.
@@ -90,18 +90,18 @@ class QueryTracer:
     Attributes:
         finished_statements: The statements that have finished.
         wrote, needs_writer, sql_over_time_budget: See `ExecutionResult`.
-        session_counters: The session's `last_insert_rowid()` and `changes()`. See `Query`.
+        session_last_rowid_and_changes: The session's `last_insert_rowid()` and `changes()`. See `Query`.
         parameter_row_number: The number of the current parameter row of a MANY query, or 0.
         last_row_id: The rowid of the last insert by any session.
-        write_connection_change_count: The value of `changes()` on a reader.
+        rows_changed_by_last_write: The value of `changes()` on a reader.
         change_counter: Counts the clients' changes on the writer. An extension replaces it to hide its own writes.
         extensions: The engine's extensions.
         is_on_event_loop: Whether the next query blocks an event loop.
-        split_off_first_batch: Selects the rows of a read that its result keeps. A write is never split into batches,
+        first_row_batch_selector: Selects the rows of a read that its result keeps. A write is never split into batches,
             because the outcome that is stored for its retries must be complete.
         consumed_sql_characters: The length of the SQL text that belongs to statements that have started.
-        statement_offset: The offset of the last statement that started.
-        job_statement_count, job_rows_scanned: The statements run and the rows scanned by a job.
+        statement_offset_in_sql: The offset of the last statement that started.
+        bulk_job_statement_count, bulk_job_rows_scanned: The statements run and the rows scanned by a job.
     """
 
     def __init__(
@@ -116,32 +116,34 @@ class QueryTracer:
         statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         self._connection, self._authorizer, self._commit_notifier = connection, authorizer, commits
-        self._is_reader, self._is_writer_in_other_process = reader, is_remote
+        self._is_read_connection, self._is_writer_in_other_process = reader, is_remote
         self.extensions: Sequence[EngineExtension] = ()
         self.deadline = QueryDeadline(connection)
         self.result_limits = ResultLimits(connection, self.deadline, config)
         self._statement_cache = StatementCache(statements)
-        self.write_connection_change_count = 0
+        self.rows_changed_by_last_write = 0
         self.change_counter: ChangeCounter = connection
         self._current_statement: StatementRun | None = None
         self._scanned_rows = 0
         self._time_budget_ends_at = math.inf
         self.sql_over_time_budget = ""
         self._sql, self._sql_length = "", 0
-        self.query_mode, self._is_script, self._is_running_job = Mode.RUN, False, False
-        self._collects_job_results = False
-        self.job_statement_count = self.job_rows_scanned = self.statement_offset = self.last_row_id = 0
-        self.session_counters: tuple[int, int] | None = None
+        self.query_mode, self._is_script, self._is_running_bulk_job = Mode.RUN, False, False
+        self._keeps_bulk_job_results = False
+        self.bulk_job_statement_count = self.bulk_job_rows_scanned = self.statement_offset_in_sql = (
+            self.last_row_id
+        ) = 0
+        self.session_last_rowid_and_changes: tuple[int, int] | None = None
         self.finished_statements: list[StatementRun] = []
         self.wrote = self.needs_writer = False
         self._error_if_write_attempted: Error | None = None
-        self._d1_metadata: D1MetadataTracker | None = None
+        self._d1_metadata_tracker: D1MetadataTracker | None = None
         self._d1_limits: D1Limits | None = None
-        self._suspended_d1_limits: D1Limits | None = None
+        self._d1_limits_suspended_for_ddl: D1Limits | None = None
         self.consumed_sql_characters = self.parameter_row_number = 0
-        self.set_profiling(True)
+        self.set_scanned_row_counting(True)
         self._progress_handler_steps, self.is_on_event_loop = 0, False
-        self.split_off_first_batch: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
+        self.first_row_batch_selector: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
 
     def start_query(
         self,
@@ -164,13 +166,13 @@ class QueryTracer:
             recalls: The session's `last_insert_rowid()` and `changes()`. See `Query`.
         """
         if recalls is not None:
-            if self.session_counters is None:
+            if self.session_last_rowid_and_changes is None:
                 self.last_row_id = self._connection.last_insert_rowid()
             self._connection.set_last_insert_rowid(recalls[0])
-        elif self.session_counters is not None:
+        elif self.session_last_rowid_and_changes is not None:
             self._connection.set_last_insert_rowid(self.last_row_id)
-        self.session_counters = recalls
-        self._d1_metadata = self._suspended_d1_limits = self.split_off_first_batch = None
+        self.session_last_rowid_and_changes = recalls
+        self._d1_metadata_tracker = self._d1_limits_suspended_for_ddl = self.first_row_batch_selector = None
         self.result_limits.start()
         authorizer = self._authorizer
         authorizer.allows_vacuum = authorizer.allows_savepoints = False
@@ -181,23 +183,23 @@ class QueryTracer:
         self.deadline.start(now, seconds, number)
         self._time_budget_ends_at = math.inf if mode is Mode.SCRIPT else now + budget_seconds
         steps = (
-            _VM_STEPS_PER_CHECK_ON_EVENT_LOOP if self.is_on_event_loop else _VM_STEPS_PER_PROGRESS_CALLBACK
+            _EVENT_LOOP_VM_STEPS_PER_CALLBACK if self.is_on_event_loop else _VM_STEPS_PER_PROGRESS_CALLBACK
         )
         if steps != self._progress_handler_steps:
             self._progress_handler_steps = steps
             self._connection.set_progress_handler(self._on_progress, steps)
         self.sql_over_time_budget = ""
-        self.query_mode, self._is_script, self._is_running_job = mode, mode is Mode.SCRIPT, False
+        self.query_mode, self._is_script, self._is_running_bulk_job = mode, mode is Mode.SCRIPT, False
         self.finished_statements = []
         self.wrote = self.needs_writer = False
 
-    def apply_d1_rules(self, metadata: D1MetadataTracker, d1_limits: D1Limits) -> None:
+    def enable_d1_limits_and_metadata(self, metadata: D1MetadataTracker, d1_limits: D1Limits) -> None:
         """Apply Cloudflare D1's result limits to the current query, and collect D1's metadata for its statements."""
-        self._d1_metadata, self._d1_limits = metadata, d1_limits
+        self._d1_metadata_tracker, self._d1_limits = metadata, d1_limits
         self.result_limits.apply_d1_limits()
         metadata.start_query()
 
-    def start_job(self, seconds: float, poll: Callable[[], None] | None, *, keeps_results: bool) -> None:
+    def start_bulk_job(self, seconds: float, poll: Callable[[], None] | None, *, keeps_results: bool) -> None:
         """Start tracking a job, such as an import, that runs many statements in one transaction.
 
         By default its statements are only counted, and return no results.
@@ -205,11 +207,11 @@ class QueryTracer:
         `seconds` is the timeout of the whole job. `poll` is called during long statements, and raises to abort it.
         """
         self.start_query(Mode.SCRIPT, seconds)
-        self._is_running_job, self.job_statement_count, self.job_rows_scanned = True, 0, 0
-        self._collects_job_results = keeps_results
-        self.deadline.raise_if_job_aborted = poll
+        self._is_running_bulk_job, self.bulk_job_statement_count, self.bulk_job_rows_scanned = True, 0, 0
+        self._keeps_bulk_job_results = keeps_results
+        self.deadline.raise_if_import_aborted = poll
 
-    def record_skipped_statement(self, sql: str) -> None:
+    def record_emulated_statement(self, sql: str) -> None:
         """Record a statement as successful that raylite handled itself, without running it in SQLite."""
         compiled = CompiledStatement(sql, (), True, False, False, True, 0)
         self._current_statement, self._scanned_rows = (
@@ -221,16 +223,21 @@ class QueryTracer:
     def end_query(self) -> None:
         """End the query and clear its deadline."""
         self.deadline.clear()
-        self._sql, self._time_budget_ends_at, self.split_off_first_batch = "", math.inf, None
+        self._sql, self._time_budget_ends_at, self.first_row_batch_selector = "", math.inf, None
 
     def set_sql(self, sql: str) -> None:
         """Record the SQL text that SQLite runs next."""
         # The previous statement may have compiled others, which set these flags.
         self._authorizer.saw_schema_change = self._authorizer.saw_writing_pragma = False
-        if self._suspended_d1_limits is not None:
-            self._suspended_d1_limits.set_suspended(is_suspended=False)
-            self._suspended_d1_limits = None
-        self._sql, self._sql_length, self.consumed_sql_characters, self.statement_offset = sql, len(sql), 0, 0
+        if self._d1_limits_suspended_for_ddl is not None:
+            self._d1_limits_suspended_for_ddl.set_suspended(is_suspended=False)
+            self._d1_limits_suspended_for_ddl = None
+        self._sql, self._sql_length, self.consumed_sql_characters, self.statement_offset_in_sql = (
+            sql,
+            len(sql),
+            0,
+            0,
+        )
 
     def remaining_sql(self) -> str:
         """Return the SQL text that follows the statements that have started."""
@@ -240,29 +247,29 @@ class QueryTracer:
         """Inspect a compiled statement, and return whether it may run. This is APSW's execution trace."""
         if self._current_statement is not None:
             self.finish_statement()
-        self.statement_offset = self.consumed_sql_characters
+        self.statement_offset_in_sql = self.consumed_sql_characters
         self.consumed_sql_characters += len(sql)
         if not cursor.has_vdbe:
             return True
         now = boottime()
         self.deadline.check(now)
-        if self._is_script and not self._is_running_job:
-            self.result_limits.add_script_statement()
+        if self._is_script and not self._is_running_bulk_job:
+            self.result_limits.count_script_statement_overhead()
         authorizer = self._authorizer
         authorizer.last_refusal_error = None
-        if authorizer.saw_schema_change or VECTOR_OBJECT_PREFIX in sql.lower():
-            self._inspect_compiled_statement(sql, cursor)
+        if authorizer.saw_schema_change or VECTOR_SCHEMA_OBJECT_PREFIX in sql.lower():
+            self._run_vector_guard_and_compile_hooks(sql, cursor)
         columns = tuple([name for name, _ in cursor.get_description()])
-        if self._is_running_job and not (columns or self._collects_job_results or is_vacuum(sql)):
+        if self._is_running_bulk_job and not (columns or self._keeps_bulk_job_results or is_vacuum(sql)):
             self._current_statement = _PLACEHOLDER_STATEMENT_RUN
             return True
         readonly = (
             cursor.is_readonly
             and not authorizer.saw_writing_pragma
-            and (columns != () or not changes_triggers(sql))
+            and (columns != () or not creates_or_drops_trigger(sql))
         )
         counts_changes, names = (
-            not authorizer.saw_schema_change and is_cacheable(sql),
+            not authorizer.saw_schema_change and may_use_statement_cache(sql),
             sum(map(len, columns)),
         )
         compiled = CompiledStatement(
@@ -280,14 +287,14 @@ class QueryTracer:
             else ()
         )
         is_local = not _TIME_ZONE_MODIFIERS.isdisjoint(values) and _TIME_FUNCTION_PATTERN.search(sql)
-        if self._is_writer_in_other_process and (is_local or _NEEDS_WRITER_PATTERN.search(sql)):
+        if self._is_writer_in_other_process and (is_local or _PRIMARY_ONLY_SQL_PATTERN.search(sql)):
             self.needs_writer = True
             return False
         if not readonly:
-            if self._is_reader:
+            if self._is_read_connection:
                 self.needs_writer = True
                 return False
-            self.start_write()
+            self.authorize_and_record_write()
             if is_vacuum(sql):
                 self._allow_vacuum()
         elif now > self._time_budget_ends_at and not self.wrote:
@@ -296,16 +303,16 @@ class QueryTracer:
         if self.consumed_sql_characters != self._sql_length and not self._is_script:
             self._check_single_statement()
         self._current_statement = StatementRun(compiled, now, self._connection.total_changes())
-        if compiled.changes_schema and self._d1_metadata is not None and self._d1_limits is not None:
-            self._suspended_d1_limits = self._d1_limits
-            self._suspended_d1_limits.set_suspended(is_suspended=True)
+        if compiled.changes_schema and self._d1_metadata_tracker is not None and self._d1_limits is not None:
+            self._d1_limits_suspended_for_ddl = self._d1_limits
+            self._d1_limits_suspended_for_ddl.set_suspended(is_suspended=True)
         authorizer.saw_schema_change = authorizer.saw_writing_pragma = authorizer.was_called_since_reset = (
             False
         )
-        self.result_limits.add_columns(compiled)
+        self.result_limits.account_for_columns(compiled)
         return True
 
-    def start_write(self) -> None:
+    def authorize_and_record_write(self) -> None:
         """Record that the query writes. Raise if it is not allowed to write."""
         if self._error_if_write_attempted is not None:
             # The error is shared between queries, so its traceback must not retain this one.
@@ -316,14 +323,14 @@ class QueryTracer:
         """Run the cursor to completion and collect its rows, within the result limits."""
         rows, add_row = iter(cursor), self.result_limits.add_row
         if (
-            self.split_off_first_batch is not None
+            self.first_row_batch_selector is not None
             and self._current_statement is not None
             and self._current_statement.compiled_statement.readonly
         ):
-            rows = self.split_off_first_batch(rows, self._current_statement)
+            rows = self.first_row_batch_selector(rows, self._current_statement)
         try:
             for row in rows:
-                if self._is_running_job and not self._collects_job_results:
+                if self._is_running_bulk_job and not self._keeps_bulk_job_results:
                     continue
                 assert self._current_statement is not None, "a row arrived outside a statement"
                 self._current_statement.rows.append(row)
@@ -332,7 +339,7 @@ class QueryTracer:
             self._roll_back_statement(rows)
             raise
         finally:
-            if self.result_limits.has_many_columns:
+            if self.result_limits.is_value_size_limit_lowered:
                 self.result_limits.restore_value_size_limit()
 
     def cache_last_statement(self) -> None:
@@ -345,7 +352,7 @@ class QueryTracer:
         Return False, without running it, if it must be compiled and inspected as a new statement is.
         """
         cached = self._statement_cache.get(statement.sql)
-        if cached is None or not are_params_cacheable(statement.params):
+        if cached is None or not params_fit_statement_cache(statement.params):
             return False
         if (
             self._is_writer_in_other_process
@@ -353,9 +360,9 @@ class QueryTracer:
             and _TIME_FUNCTION_PATTERN.search(statement.sql)
         ):
             return False
-        if self._suspended_d1_limits is not None:
-            self._suspended_d1_limits.set_suspended(is_suspended=False)
-            self._suspended_d1_limits = None
+        if self._d1_limits_suspended_for_ddl is not None:
+            self._d1_limits_suspended_for_ddl.set_suspended(is_suspended=False)
+            self._d1_limits_suspended_for_ddl = None
         now = boottime()
         self.deadline.check(now)
         if now > self._time_budget_ends_at if cached.readonly else self._error_if_write_attempted is not None:
@@ -364,12 +371,12 @@ class QueryTracer:
         self._authorizer.was_called_since_reset = False
         self._current_statement = StatementRun(cached, now, self._connection.total_changes())
         if cached.columns:
-            self.result_limits.add_columns(cached)
+            self.result_limits.account_for_columns(cached)
         self.collect_rows(cursor.execute(statement.sql, statement.params))
         self.finish_statement()
         if self._authorizer.was_called_since_reset:  # SQLite recompiled it, so the cached facts may be stale
             del self._statement_cache[statement.sql]
-            self.refresh_columns(statement)
+            self.refresh_result_column_names(statement)
         return True
 
     def run_remaining_parameter_rows(self, cursor: Cursor, statement: Statement) -> bool:
@@ -384,9 +391,9 @@ class QueryTracer:
             self.finished_statements[0],
             self._connection,
         )
-        if cached is None or cached.readonly or cached.columns or self._d1_metadata is not None:
+        if cached is None or cached.readonly or cached.columns or self._d1_metadata_tracker is not None:
             return False
-        if not are_params_cacheable([one for row in statement.rows for one in row]):
+        if not params_fit_statement_cache([one for row in statement.rows for one in row]):
             return False
         before, own = connection.total_changes(), 0
 
@@ -394,17 +401,20 @@ class QueryTracer:
             nonlocal own
             for self.parameter_row_number, row in enumerate(statement.rows[1:], 2):
                 # SQLite clears a pending interrupt between two runs.
-                if self.deadline.stop_error or not self.parameter_row_number % _ROWS_PER_DEADLINE_CHECK:
+                if (
+                    self.deadline.interruption_error
+                    or not self.parameter_row_number % _PARAMETER_ROWS_PER_DEADLINE_CHECK
+                ):
                     self.deadline.check(boottime())
                 yield row
                 own += connection.changes()
 
-        self.set_profiling(False)
+        self.set_scanned_row_counting(False)
         try:
             self._current_statement = first  # attribute any error to a running statement
             cursor.executemany(statement.sql, remaining())
         finally:
-            self.set_profiling(True)
+            self.set_scanned_row_counting(True)
         self._current_statement = None
         first.duration_seconds = boottime() - first.started_at
         first.total_changed_rows += connection.total_changes() - before
@@ -412,7 +422,7 @@ class QueryTracer:
         first.last_row_id = self.last_row_id = connection.last_insert_rowid()
         return True
 
-    def refresh_columns(self, statement: Statement) -> None:
+    def refresh_result_column_names(self, statement: Statement) -> None:
         """Refresh the columns of the last statement if a schema change made SQLite recompile it.
 
         SQLite reports columns only before or during a run, so the statement is prepared again and aborted.
@@ -429,22 +439,24 @@ class QueryTracer:
         cursor = self._connection.cursor()
         cursor.set_exec_trace(read_columns)
         with suppress(apsw.ExecTraceAbort):
-            cursor.execute(statement.sql, statement.params, can_cache=are_params_cacheable(statement.params))
+            cursor.execute(
+                statement.sql, statement.params, can_cache=params_fit_statement_cache(statement.params)
+            )
 
     def finish_statement(self) -> None:
         """Record that the current statement succeeded."""
         current, self._current_statement = self._current_statement, None
-        if current is not None and self._is_running_job:
-            self.job_statement_count += 1
-            self.job_rows_scanned += self._scanned_rows
+        if current is not None and self._is_running_bulk_job:
+            self.bulk_job_statement_count += 1
+            self.bulk_job_rows_scanned += self._scanned_rows
             is_reported = (
                 current.compiled_statement.columns
-                or self.job_statement_count <= limits.FILE_RESULT_STATEMENTS
+                or self.bulk_job_statement_count <= limits.FILE_RESULT_STATEMENTS
             )
-            if not (self._collects_job_results and is_reported):
+            if not (self._keeps_bulk_job_results and is_reported):
                 return
             if current.compiled_statement.columns:  # the number of the other reports is limited already
-                self.result_limits.add_script_statement()
+                self.result_limits.count_script_statement_overhead()
             current.compiled_statement = msgspec.structs.replace(
                 current.compiled_statement, sql=""
             )  # the text can be very long
@@ -455,17 +467,22 @@ class QueryTracer:
         # If this statement changed nothing, changes() still reports an earlier one.
         current.directly_changed_rows = self._connection.changes() if current.total_changed_rows else 0
         current.last_row_id = self._connection.last_insert_rowid()
-        if self.session_counters is None or current.last_row_id != self.session_counters[0]:
+        if (
+            self.session_last_rowid_and_changes is None
+            or current.last_row_id != self.session_last_rowid_and_changes[0]
+        ):
             self.last_row_id = current.last_row_id
         current.scanned_rows = self._scanned_rows
         current.changed_database = self._commit_notifier.deliver_pending_commit()
-        if self._d1_metadata is not None:
-            current.database_bytes_after, current.changed_database = self._d1_metadata.measure_statement(
-                current.total_changed_rows, readonly=current.compiled_statement.readonly
+        if self._d1_metadata_tracker is not None:
+            current.database_bytes_after, current.changed_database = (
+                self._d1_metadata_tracker.measure_size_and_changed_flag(
+                    current.total_changed_rows, readonly=current.compiled_statement.readonly
+                )
             )
         self.finished_statements.append(current)
 
-    def session_change_count(self) -> int:
+    def sql_changes_function(self) -> int:
         """Implement SQL's `changes()`. Sessions share the connection, so each sees the count of its own last write.
 
         Inside a trigger, and after a write in the same query, this is SQLite's value.
@@ -476,13 +493,15 @@ class QueryTracer:
             for one in self.finished_statements
         )
         if (
-            self.session_counters is None
+            self.session_last_rowid_and_changes is None
             or wrote
             or current is None
             or not _CHANGES_CALL_PATTERN.search(current.compiled_statement.sql)
         ):
-            return self.write_connection_change_count if self._is_reader else self.change_counter.changes()
-        return self.session_counters[1]
+            return (
+                self.rows_changed_by_last_write if self._is_read_connection else self.change_counter.changes()
+            )
+        return self.session_last_rowid_and_changes[1]
 
     def discard_current_statement(self) -> None:
         """Discard the current statement, which failed."""
@@ -503,12 +522,12 @@ class QueryTracer:
         """Whether a statement has started and is not known to have finished."""
         return self._current_statement is not None
 
-    def _inspect_compiled_statement(self, sql: str, cursor: apsw.Cursor) -> None:
+    def _run_vector_guard_and_compile_hooks(self, sql: str, cursor: apsw.Cursor) -> None:
         """Reject a statement that misuses a vector index's internal objects, then call each extension's `on_compile`.
 
         The check applies even if the engine has no extensions.
         """
-        if VECTOR_OBJECT_PREFIX in sql.lower():
+        if VECTOR_SCHEMA_OBJECT_PREFIX in sql.lower():
             check_vector_object_access(sql, readonly=cursor.is_readonly)
         for extension in self.extensions:
             extension.on_compile(sql, cursor)
@@ -522,7 +541,7 @@ class QueryTracer:
 
     def _allow_vacuum(self) -> None:
         # SQLite would compile a later statement while the authorizer still permits what VACUUM needs.
-        ends_script = self._is_script and not self._is_running_job and is_empty_sql(self.remaining_sql())
+        ends_script = self._is_script and not self._is_running_bulk_job and is_empty_sql(self.remaining_sql())
         if self.query_mode is not Mode.RUN and not ends_script:
             raise NotAllowed(
                 "VACUUM before the end of a script" if self._is_script else "VACUUM in a batch",
@@ -543,7 +562,7 @@ class QueryTracer:
 
     def _contains_statement(self, sql: str) -> bool:
         cursor = self._connection.cursor()
-        cursor.set_exec_trace(_allow_only_comments)
+        cursor.set_exec_trace(_exec_trace_rejecting_statements)
         try:
             cursor.execute(sql, can_cache=False)
         except apsw.Error:
@@ -566,7 +585,7 @@ class QueryTracer:
             return True
         return False
 
-    def set_profiling(self, is_on: bool) -> None:
+    def set_scanned_row_counting(self, is_on: bool) -> None:
         """Switch the callback that counts scanned rows on or off."""
         self._connection.trace_v2(
             apsw.SQLITE_TRACE_PROFILE if is_on else 0, self._on_profile_event if is_on else None
@@ -578,5 +597,5 @@ class QueryTracer:
         self._scanned_rows = steps + 1 if steps else 0
 
 
-def _allow_only_comments(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
+def _exec_trace_rejecting_statements(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
     return not cursor.has_vdbe

@@ -23,7 +23,7 @@ def can_be_subquery(sql: str) -> bool:
     return statement_keyword(sql) in ("SELECT", "VALUES")
 
 
-def wrap_query_to_select_blobs(sql: str, columns: int) -> str:
+def wrap_select_to_cast_text_to_blob(sql: str, columns: int) -> str:
     """Wrap a SELECT so that it returns each TEXT or BLOB value as a blob, prefixed with a tag of its type.
 
     The OFFSET keeps SQLite from flattening the subquery, which would evaluate each expression twice.
@@ -36,8 +36,8 @@ def wrap_query_to_select_blobs(sql: str, columns: int) -> str:
     )
 
 
-def decode_tagged_rows(rows: Iterable[Row], decode: TextDecoder) -> Iterator[Row]:
-    """Convert the rows of a `wrap_query_to_select_blobs` query back to text and blobs.
+def decode_type_tagged_rows(rows: Iterable[Row], decode: TextDecoder) -> Iterator[Row]:
+    """Convert the rows of a `wrap_select_to_cast_text_to_blob` query back to text and blobs.
 
     `decode` receives the bytes of each TEXT value.
     """
@@ -60,6 +60,6 @@ def decode_as_latin1(text: bytes) -> str:
     return text.decode("latin-1")
 
 
-def row_to_raw_text(row: Row) -> Row:
+def reinterpret_row_text_as_latin1(row: Row) -> Row:
     """Convert each string in a row to one character per UTF-8 byte, as `Statement.raw_text` requests."""
     return tuple([decode_as_latin1(one.encode()) if isinstance(one, str) else one for one in row])

@@ -20,13 +20,13 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.policies import limits
-from raylite.policies.config import Config, changed_settings, checked_config
+from raylite.policies.config import Config, config_with_overrides, non_default_settings
 from raylite.policies.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
 from raylite.policies.quorum import Members
 from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
-from raylite.policies.versions import check_stored_version
+from raylite.policies.versions import check_stored_format_version
 
-FileContentT = TypeVar("FileContentT")
+DecodedJsonT = TypeVar("DecodedJsonT")
 
 
 class JournalDirectory(msgspec.Struct, frozen=True):
@@ -90,7 +90,7 @@ class DataDirectory:
 
     def lock(self) -> None:
         """Create the directory, and lock it until this process ends. Raise `Unreachable` if it is locked."""
-        self.check_format()
+        self.check_format_version()
         self.ensure_exists()
         descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -110,7 +110,7 @@ class DataDirectory:
             os.close(self._lock_descriptor)
             self._lock_descriptor = None
 
-    def wait_for_journal_locks(self) -> None:
+    def wait_until_journals_unlocked(self) -> None:
         """Wait until no process has locked a follower's journal here. Raise `Unreachable` if one keeps its lock."""
         # The processes of a cluster that was just killed keep their locks for a while.
         seconds = 3 * limits.DIRECTORY_LOCK_WAIT_SECONDS
@@ -146,10 +146,14 @@ class DataDirectory:
         members = next(
             (one.first_registry_members for one in disks if one.first_registry_members is not None), None
         )
-        self.store_metadata(record, members, max((one.next_follower_number for one in disks), default=0))
+        self.store_system_identity_and_followers(
+            record, members, max((one.next_follower_number for one in disks), default=0)
+        )
         return record
 
-    def store_metadata(self, record: SystemRecord, members: Members | None, next_follower: int) -> None:
+    def store_system_identity_and_followers(
+        self, record: SystemRecord, members: Members | None, next_follower: int
+    ) -> None:
         """Write the `SystemRecord`, the catalogue's initial followers if given, and the next follower number.
 
         Raises `ForeignDirectory` or `Corrupt` if the directory has another record or other members.
@@ -170,10 +174,10 @@ class DataDirectory:
             with translate_disk_full(self.path):
                 self._replace_file("system.json", msgspec.json.encode(record))
         if members is not None:
-            if self.read_first_registry_members() is None:
+            if self.read_initial_registry_followers() is None:
                 with suppress(FileExistsError):
-                    self.store_first_registry_members(members)
-            if self.read_first_registry_members() != members:
+                    self.store_initial_registry_followers(members)
+            if self.read_initial_registry_followers() != members:
                 raise Corrupt(
                     "the registry's list of followers",
                     str(self.path / "registry.json"),
@@ -187,12 +191,12 @@ class DataDirectory:
         """Return the directory's metadata and follower journals. Raise `Corrupt` if a metadata file is invalid."""
         return DirectoryContents(
             self._read_system_record(),
-            self.read_first_registry_members(),
+            self.read_initial_registry_followers(),
             self._read_next_follower_number(),
             self._list_journals(),
         )
 
-    def check_format(self) -> None:
+    def check_format_version(self) -> None:
         """Raise `UnsupportedVersion` if the directory has a format that this release does not read."""
         with suppress(Corrupt):  # `read_contents` reports corruption
             self._read_format_version()
@@ -201,7 +205,7 @@ class DataDirectory:
         found = self._read_json_file("system.json", _FormatVersion)
         if found is None:
             return None
-        check_stored_version(f"the data directory {self.path}", found.version, SYSTEM_RECORD_VERSION)
+        check_stored_format_version(f"the data directory {self.path}", found.version, SYSTEM_RECORD_VERSION)
         return found.version
 
     def _read_system_record(self) -> SystemRecord | None:
@@ -220,11 +224,11 @@ class DataDirectory:
                 rebuilt = msgspec.structs.replace(rebuilt, piece_version=1)
         return msgspec.structs.replace(found, version=SYSTEM_RECORD_VERSION, rebuilt=rebuilt)
 
-    def read_first_registry_members(self) -> Members | None:
+    def read_initial_registry_followers(self) -> Members | None:
         """Return the followers that first replicated the catalogue's log, or None if they have not been chosen yet."""
         return self._read_json_file("registry.json", Members)
 
-    def store_first_registry_members(self, members: Members) -> None:
+    def store_initial_registry_followers(self, members: Members) -> None:
         """Store the followers that first replicate the catalogue's log. Raise `FileExistsError` if already stored."""
         self._create_file("registry.json", msgspec.json.encode(members))
 
@@ -242,7 +246,7 @@ class DataDirectory:
         if self._read_json_file("home.json", int) != self.path.stat().st_ino:
             self._replace_file("home.json", msgspec.json.encode(self.path.stat().st_ino))
 
-    def update_retention_seconds(self, given: float) -> float:
+    def update_cold_retention_seconds(self, given: float) -> float:
         """Store and return cold storage's retention period in seconds. With 0, keep the previous period."""
         before = self._read_json_file("retention.json", float) or limits.COLD_RETENTION_SECONDS
         if given not in (0, before):
@@ -252,7 +256,7 @@ class DataDirectory:
     def read_config(self) -> Config:
         """Return the settings that the system's previous start stored. Raise `Corrupt` if they are invalid."""
         try:
-            return checked_config(self._read_json_file("settings.json", dict[str, Any]))
+            return config_with_overrides(self._read_json_file("settings.json", dict[str, Any]))
         except ParameterError as error:
             raise Corrupt(
                 "the stored settings",
@@ -264,9 +268,9 @@ class DataDirectory:
     def update_config(self, overrides: Mapping[str, float | str] | Config | None) -> Config:
         """Apply `overrides` to the stored settings, store the result for later starts, and return it."""
         stored = self.read_config()
-        config = checked_config(overrides, stored)
+        config = config_with_overrides(overrides, stored)
         if config != stored:
-            self._replace_file("settings.json", msgspec.json.encode(changed_settings(config)))
+            self._replace_file("settings.json", msgspec.json.encode(non_default_settings(config)))
         return config
 
     @property
@@ -279,7 +283,7 @@ class DataDirectory:
         original = Path(self.read_cold_storage_address()).parent
         return original.is_absolute() and original != self.path and (original / "system.json").exists()
 
-    def move_system_files_to_subfolder(self, system_id: str) -> None:
+    def move_discarded_system_files_aside(self, system_id: str) -> None:
         """Move a system's files, except for cold storage, into a new subdirectory. Nothing is deleted.
 
         After an interruption, the next call moves the rest, because the files that name the system move last.
@@ -307,7 +311,7 @@ class DataDirectory:
         found = [_read_journal_directory(folder / name, int(name)) for name in names if name.isdecimal()]
         return tuple(one for one in found if one is not None)
 
-    def _read_json_file(self, name: str, kind: type[FileContentT]) -> FileContentT | None:
+    def _read_json_file(self, name: str, kind: type[DecodedJsonT]) -> DecodedJsonT | None:
         path = self.path / name
         if not path.exists():
             return None

@@ -15,7 +15,7 @@ from raylite.policies.query import Failure, error_from_failure
 from raylite.policies.quorum import majority
 
 
-def check_stored_formats(path: Path, cold: str = "") -> None:
+def check_stored_format_versions(path: Path, cold: str = "") -> None:
     """Raise `UnsupportedVersion` if a data directory or its cold storage has an unknown format. Change nothing.
 
     Other faults are left to the start itself, which can go on without cold storage. Each actor checks the store's
@@ -26,7 +26,7 @@ def check_stored_formats(path: Path, cold: str = "") -> None:
         cold: The cold storage that the start was given, if any.
     """
     directory = DataDirectory(path)
-    directory.check_format()
+    directory.check_format_version()
     with suppress(Corrupt, NotAllowed, ParameterError, Unavailable):
         address = cold or directory.read_cold_storage_address() or str(path / "cold")
         store = open_existing_store(address, limits.ACTOR_CALL_TIMEOUT_SECONDS)

@@ -11,7 +11,7 @@ from raylite.policies.port_range import MIN_PORTS_IN_RANGE, parse_port_range
 from raylite.policies.system import Settings
 
 
-def check_local_machine(settings: Settings, host: str) -> None:
+def check_local_ports_and_disk(settings: Settings, host: str) -> None:
     """Check the ports and the disk of this machine, for a system whose actors all listen on its address `host`.
 
     Warn if the data directory is on a network file system. Raise `Unreachable` if too few ports are free.

@@ -20,7 +20,7 @@ import msgspec
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.storage.files import RealFileSystem, as_storage_full, write_all
+from raylite.actors.storage.files import RealFileSystem, to_storage_full_if_no_space, write_all
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
@@ -34,9 +34,9 @@ _METADATA_FILE: Final = "record"
 _TEMPORARY_METADATA_FILE: Final = "record.new"
 _IDEMPOTENCY_KEYS_FILE: Final = "keys"
 _GENERATION_FOLDER_PREFIX: Final = "generation-"
-_SPOOL_FOLDER: Final = "transfers"
+_TEMP_FILE_FOLDER_NAME: Final = "transfers"
 _GENERATION_FOLDER_NUMBER_DIGITS: Final = 8
-_SUBSTITUTE_DIRECTORY_INFIX: Final = ".fresh-"
+_FALLBACK_DIRECTORY_NAME_INFIX: Final = ".fresh-"
 _DIRECTORY_ID_BYTES: Final = 16
 _CHECKSUM_BYTES: Final = 16
 _METADATA_VERSION: Final = 2
@@ -144,7 +144,7 @@ class DatabaseDirectory:
             os.close(lock)
 
     @classmethod
-    async def lock_or_create_substitute_async(cls, path: Path, seconds: float) -> Self:
+    async def lock_or_create_fallback_dir_async(cls, path: Path, seconds: float) -> Self:
         """Lock the directory `path`. If it stays locked for `seconds`, create and lock a sibling directory instead.
 
         The wait holds no thread and can be cancelled. Temporary files of earlier owners are removed.
@@ -152,25 +152,27 @@ class DatabaseDirectory:
         deadline = machine.boottime() + seconds
         while machine.boottime() < deadline:
             with contextlib.suppress(Unreachable):
-                return await threads.run_in_thread(cls._lock_and_clean_up, path, 0.0, discard=cls.unlock)
+                return await threads.run_in_thread(
+                    cls._lock_and_remove_leftover_folders, path, 0.0, discard=cls.unlock
+                )
             await asyncio.sleep(_LOCK_POLL_SECONDS)
-        return await threads.run_in_thread(cls.lock_or_create_substitute, path, 0.0, discard=cls.unlock)
+        return await threads.run_in_thread(cls.lock_or_create_fallback_dir, path, 0.0, discard=cls.unlock)
 
     @classmethod
-    def lock_or_create_substitute(cls, path: Path, seconds: float) -> Self:
+    def lock_or_create_fallback_dir(cls, path: Path, seconds: float) -> Self:
         """Lock the directory `path`, or else a new sibling directory.
 
-        This is the blocking form of `lock_or_create_substitute_async`.
+        This is the blocking form of `lock_or_create_fallback_dir_async`.
         """
         try:
-            return cls._lock_and_clean_up(path, seconds)
+            return cls._lock_and_remove_leftover_folders(path, seconds)
         except Unreachable:
             return cls.create_and_lock(
-                path.with_name(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}{token_hex(4)}"), 0
+                path.with_name(f"{path.name}{_FALLBACK_DIRECTORY_NAME_INFIX}{token_hex(4)}"), 0
             )
 
     @classmethod
-    def _lock_and_clean_up(cls, path: Path, seconds: float) -> Self:
+    def _lock_and_remove_leftover_folders(cls, path: Path, seconds: float) -> Self:
         """Lock the directory `path`, and remove the temporary folders of its earlier owners.
 
         Also remove unused substitutes: sibling directories that processes created because `path` was locked.
@@ -179,10 +181,10 @@ class DatabaseDirectory:
         with contextlib.ExitStack() as undo:
             undo.callback(directory.unlock)
             for name in sorted(os.listdir(path)):
-                if name == _SPOOL_FOLDER or name.startswith(_SCRATCH_FOLDER_PREFIX):
+                if name == _TEMP_FILE_FOLDER_NAME or name.startswith(_SCRATCH_FOLDER_PREFIX):
                     shutil.rmtree(path / name, ignore_errors=True)
             for name in sorted(os.listdir(path.parent)):
-                if name.startswith(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}"):
+                if name.startswith(f"{path.name}{_FALLBACK_DIRECTORY_NAME_INFIX}"):
                     with contextlib.suppress(Unreachable):  # its owner is still running
                         _remove_directory(path.parent / name)
             undo.pop_all()
@@ -221,7 +223,7 @@ class DatabaseDirectory:
                 (self.path / _TEMPORARY_METADATA_FILE).write_bytes(encoded)
                 os.replace(self.path / _TEMPORARY_METADATA_FILE, self.path / _METADATA_FILE)
         except OSError as error:
-            raise as_storage_full(error, str(self.path)) from error
+            raise to_storage_full_if_no_space(error, str(self.path)) from error
 
     def read_idempotency_keys(self, applied: Bookmark) -> IdempotencyKeys:
         """Return the idempotency keys that were saved at log position `applied`.
@@ -247,12 +249,12 @@ class DatabaseDirectory:
                 file.write(sealed)
                 file.truncate()
         except OSError as error:
-            raise as_storage_full(error, str(self.path)) from error
+            raise to_storage_full_if_no_space(error, str(self.path)) from error
 
     @property
-    def spool_folder(self) -> Path:
+    def temp_file_folder(self) -> Path:
         """The folder for the temporary files of imports and exports."""
-        return self.path / _SPOOL_FOLDER
+        return self.path / _TEMP_FILE_FOLDER_NAME
 
     def invalidate_database_file(self) -> None:
         """Delete the database file's metadata, so that the directory's next owner does not reuse the file."""
@@ -279,7 +281,7 @@ class DatabaseDirectory:
         try:
             folder.mkdir()
         except OSError as error:
-            raise as_storage_full(error, str(folder)) from error
+            raise to_storage_full_if_no_space(error, str(folder)) from error
         return folder
 
     def generation_folder(self, number: int) -> Path:
@@ -306,7 +308,7 @@ def list_generation_folders(path: Path) -> list[Path]:
 
     A substitute is a sibling directory that a process created because `path` was locked.
     """
-    paths = [path, *path.parent.glob(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}*")]
+    paths = [path, *path.parent.glob(f"{path.name}{_FALLBACK_DIRECTORY_NAME_INFIX}*")]
     return [folder for one in paths for folder in one.glob(f"{_GENERATION_FOLDER_PREFIX}*")]
 
 
@@ -342,7 +344,7 @@ def _is_same_file(path: Path, descriptor: int) -> bool:
     return (found.st_dev, found.st_ino) == (mine.st_dev, mine.st_ino)
 
 
-def stop_in_process_readers(folder: Path) -> None:
+def stop_direct_file_readers(folder: Path) -> None:
     """Stop client processes from reading the database file in this folder directly, and wait for running reads to end.
 
     Readers hold a shared lock on the `marks` file. Raises `Corrupt` if one of them does not finish in time.
@@ -368,7 +370,7 @@ def remove_generation_folder(folder: Path) -> None:
     Its readers are stopped first, or they could mistake old data for current.
     """
     with contextlib.suppress(Corrupt):  # a reader that does not finish already has its files open
-        stop_in_process_readers(folder)
+        stop_direct_file_readers(folder)
     shutil.rmtree(folder)
 
 
@@ -405,22 +407,23 @@ class UnusedDirectoryCleaner:
     """Deletes a node's unused database directories, such as those left by a primary that now runs on another node.
 
     Every new owner of a directory creates a generation, which is a numbered folder for the database file.
-    `_first_seen_at_by_generation` holds the `boottime` at which each directory's newest generation was first seen.
+    `_first_seen_at_by_folder_path` holds the `boottime` at which each directory's newest generation was first seen.
     """
 
     def __init__(self, databases: Path) -> None:
         self._databases_root = databases
-        self._first_seen_at_by_generation: dict[str, float] = {}
+        self._first_seen_at_by_folder_path: dict[str, float] = {}
 
     def remove_unused_directories(self, now: float, seconds: float) -> None:
         """Delete the unlocked database directories that have had no new owner for `seconds`. This blocks."""
-        self._first_seen_at_by_generation = {
-            one: self._first_seen_at_by_generation.get(one, now) for one in self._newest_generations()
+        self._first_seen_at_by_folder_path = {
+            one: self._first_seen_at_by_folder_path.get(one, now)
+            for one in self._newest_generation_folder_paths()
         }
         for generation in [
-            one for one, since in self._first_seen_at_by_generation.items() if now - since >= seconds
+            one for one, since in self._first_seen_at_by_folder_path.items() if now - since >= seconds
         ]:
-            self._first_seen_at_by_generation[generation] = (
+            self._first_seen_at_by_folder_path[generation] = (
                 now  # if it is still in use, wait a full period before the next attempt
             )
             copy = (self._databases_root / generation).parent
@@ -428,14 +431,14 @@ class UnusedDirectoryCleaner:
                 _remove_directory(copy)
                 copy.parent.rmdir()
 
-    def _newest_generations(self) -> Iterator[str]:
+    def _newest_generation_folder_paths(self) -> Iterator[str]:
         """Yield, for each database directory, the relative path of the newest numbered folder for its database file.
 
         The paths are strings, because `Path` objects are too costly for 50,000 databases.
         """
-        for database in _list_names_or_empty(str(self._databases_root)):
-            for copy in _list_names_or_empty(f"{self._databases_root}/{database}"):
-                names = _list_names_or_empty(f"{self._databases_root}/{database}/{copy}")
+        for database in _list_directory_or_empty(str(self._databases_root)):
+            for copy in _list_directory_or_empty(f"{self._databases_root}/{database}"):
+                names = _list_directory_or_empty(f"{self._databases_root}/{database}/{copy}")
                 newest = max(
                     (one for one in names if one.startswith(_GENERATION_FOLDER_PREFIX)),
                     default=_GENERATION_FOLDER_PREFIX,
@@ -443,7 +446,7 @@ class UnusedDirectoryCleaner:
                 yield f"{database}/{copy}/{newest}"
 
 
-def _list_names_or_empty(folder: str) -> list[str]:
+def _list_directory_or_empty(folder: str) -> list[str]:
     try:
         return os.listdir(folder)
     except (FileNotFoundError, NotADirectoryError, PermissionError):  # other followers remove copies too

@@ -135,7 +135,7 @@ class RealFileSystem:
 
     def allocate(self, descriptor: int, size: int) -> None:
         """Extend the file with zeros to at least `size` bytes, and reserve its disk blocks."""
-        machine.current_machine.allocate(descriptor, 0, size)
+        machine.current_machine.preallocate_file(descriptor, 0, size)
 
     def truncate(self, descriptor: int, size: int) -> None:
         """Set the file's size to `size` bytes."""
@@ -212,7 +212,7 @@ class WalFileOperations(Protocol):
     def write(self, fd: int, data: bytes | bytearray, offset: int) -> None:
         """Write all of `data` to a file. After `StorageFull` or OSError, any part of it may have been written."""
 
-    def store_atomically(self, cells: memoryview, index: int, value: int) -> None:
+    def store_shm_integer_atomically(self, cells: memoryview, index: int, value: int) -> None:
         """Atomically store an aligned 16-bit or 32-bit integer in the memory-mapped `-shm` file."""
 
     def copy_to_mapped_memory(self, target: memoryview, offset: int, data: bytes) -> None:
@@ -229,7 +229,7 @@ class RealWalFileOperations:
         """Write all of `data` at `offset`. Raise `StorageFull` if space runs out."""
         write_all(fd, data, offset, "a replica's WAL")
 
-    def store_atomically(self, cells: memoryview, index: int, value: int) -> None:
+    def store_shm_integer_atomically(self, cells: memoryview, index: int, value: int) -> None:
         """Atomically store an aligned integer in the memory-mapped `-shm` file."""
         cells[index] = value
 
@@ -249,9 +249,9 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, offset: int, what: 
         while written < len(data):
             written += os.pwrite(fd, memoryview(data)[written:], offset + written)
     except OSError as error:
-        raise as_storage_full(error, what) from error
+        raise to_storage_full_if_no_space(error, what) from error
 
 
-def as_storage_full(error: OSError, what: str) -> StorageFull | OSError:
+def to_storage_full_if_no_space(error: OSError, what: str) -> StorageFull | OSError:
     """Return `StorageFull` if the error means lack of space, and otherwise the error itself."""
     return StorageFull(what, describe_exception(error, what)) if is_disk_full(error) else error

@@ -24,17 +24,17 @@ from typing import Final, Self
 
 import msgspec
 
-from raylite.actors.core.chunk import decode_pages, encoded_write_outcomes, parse_chunk_metadata
+from raylite.actors.core.chunk import decode_pages, encoded_idempotency_records, parse_chunk_metadata
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.directory import (
     DATABASE_FILE_NAME,
     DatabaseDirectory,
     DatabaseFileMetadata,
     remove_generation_folder,
-    stop_in_process_readers,
+    stop_direct_file_readers,
 )
-from raylite.actors.storage.files import as_storage_full, write_all
-from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
+from raylite.actors.storage.files import to_storage_full_if_no_space, write_all
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 
@@ -76,7 +76,9 @@ class DatabaseFileGeneration:
         self._is_invalidated = False
 
     @classmethod
-    def create_from_previous(cls, directory: DatabaseDirectory, database_id: str) -> DatabaseFileGeneration:
+    def take_over_previous_file(
+        cls, directory: DatabaseDirectory, database_id: str
+    ) -> DatabaseFileGeneration:
         """Move the database file that the previous process left into a new folder, and return that generation.
 
         If the file's metadata is missing or invalid, the new generation starts with an empty database.
@@ -84,7 +86,7 @@ class DatabaseFileGeneration:
         """
         try:
             record, database = _find_database_file(directory, database_id)
-            stop_in_process_readers(database.parent)
+            stop_direct_file_readers(database.parent)
         except Corrupt as error:
             return cls.create_empty(directory, database_id, error.summary)
         if record is None:
@@ -110,9 +112,9 @@ class DatabaseFileGeneration:
 
         def write(path: Path) -> None:
             try:
-                path.write_bytes(EMPTY_DATABASE)
+                path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
             except OSError as error:
-                raise as_storage_full(error, str(path)) from error
+                raise to_storage_full_if_no_space(error, str(path)) from error
 
         return cls._create(
             directory,
@@ -297,16 +299,16 @@ class DatabaseFileReplay:
         self._generation = generation
         goal = generation.replay_target_position
         # A goal of an earlier epoch cannot come after `position` in any log.
-        self._ends_before_interrupted_replay = bool(
+        self._earlier_replay_had_later_target = bool(
             goal and goal.sequence > position.sequence and goal.epoch >= position.epoch
         )
-        self._interrupted_replay_target = None if self._ends_before_interrupted_replay else goal
+        self._interrupted_replay_target = None if self._earlier_replay_had_later_target else goal
         self._idempotency_keys = generation.idempotency_keys.copy()
-        self._is_at_entry_end = True
+        self._is_at_log_entry_boundary = True
         self._fd = -1
 
     def __enter__(self) -> Self:
-        if not self._ends_before_interrupted_replay:
+        if not self._earlier_replay_had_later_target:
             self._generation.set_replay_target_position(self.target_position)
         self._fd = os.open(self._generation.database_path, os.O_RDWR | os.O_CLOEXEC)
         return self
@@ -332,7 +334,9 @@ class DatabaseFileReplay:
             write_all(self._fd, content, (number - 1) * PAGE_SIZE, str(self._generation.database_path))
         if header.is_last_in_entry and header.database_page_count:
             os.ftruncate(self._fd, header.database_page_count * PAGE_SIZE)
-        self._idempotency_keys.add_encoded_outcomes(chunk.position.sequence, encoded_write_outcomes(header))
+        self._idempotency_keys.add_encoded_write_results(
+            chunk.position.sequence, encoded_idempotency_records(header)
+        )
         self._advance_position(chunk.position, whole=chunk.is_last_in_entry)
         return chunk.position
 
@@ -342,7 +346,7 @@ class DatabaseFileReplay:
             return
         if (
             self.reached_position.digest != self.target_position.digest
-            or not self._is_at_entry_end
+            or not self._is_at_log_entry_boundary
             or self._interrupted_replay_target
         ):
             raise Corrupt(
@@ -353,7 +357,7 @@ class DatabaseFileReplay:
         self._generation.set_applied_position(self.target_position, self._idempotency_keys)
 
     def _advance_position(self, position: Bookmark, *, whole: bool) -> None:
-        self.reached_position, self._is_at_entry_end = position, whole
+        self.reached_position, self._is_at_log_entry_boundary = position, whole
         if (
             whole
             and self._interrupted_replay_target

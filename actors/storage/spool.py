@@ -9,12 +9,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.platform.transfer_files import compute_file_digest, translate_file_errors
+from raylite.actors.platform.transfer_files import compute_file_digest, translate_temp_file_os_errors
 from raylite.actors.storage.files import write_all
 from raylite.policies.errors import StorageFull
 
 
-class Spool:
+class ImportExportTempFolder:
     """A folder for the temporary files of imports and exports.
 
     Only this process uses the parent directory, so any files found at startup are leftovers.
@@ -29,9 +29,9 @@ class Spool:
         if clear:
             shutil.rmtree(folder, ignore_errors=True)
 
-    def create_file(self, size: int) -> SpoolFile:
+    def create_file(self, size: int) -> ImportExportTempFile:
         """Create an empty file that will hold `size` bytes. Raise `StorageFull` if they do not fit. This blocks."""
-        with translate_file_errors(self.folder):
+        with translate_temp_file_os_errors(self.folder):
             self.folder.mkdir(exist_ok=True)
             free = shutil.disk_usage(self.folder).free
             if free < size:
@@ -40,10 +40,10 @@ class Spool:
                     "are free"
                 )
                 raise StorageFull(str(self.folder), needs)
-            return SpoolFile(self.folder / token_hex(8))
+            return ImportExportTempFile(self.folder / token_hex(8))
 
 
-class SpoolFile:
+class ImportExportTempFile:
     """A temporary file of an import or export. It starts empty, and exists until `remove` is called.
 
     Its methods block, and any thread may call them. They raise `StorageFull` if the disk is full, and
@@ -56,17 +56,17 @@ class SpoolFile:
 
     def write(self, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`."""
-        with translate_file_errors(self.path), self.path.open("r+b", buffering=0) as file:
+        with translate_temp_file_os_errors(self.path), self.path.open("r+b", buffering=0) as file:
             write_all(file.fileno(), data, offset, str(self.path))
 
     def read(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset`."""
-        with translate_file_errors(self.path), self.path.open("rb", buffering=0) as file:
+        with translate_temp_file_os_errors(self.path), self.path.open("rb", buffering=0) as file:
             return os.pread(file.fileno(), length, offset)
 
     def digest(self, check: Callable[[], None]) -> str:
         """Return the digest of the file's contents. `check` is called between blocks and may raise."""
-        with translate_file_errors(self.path):
+        with translate_temp_file_os_errors(self.path):
             return compute_file_digest(self.path, check)
 
     def remove(self) -> None:

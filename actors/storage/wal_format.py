@@ -52,7 +52,7 @@ def _build_empty_database() -> bytes:
     return (header + schema).ljust(PAGE_SIZE, b"\0")
 
 
-EMPTY_DATABASE: Final[bytes] = _build_empty_database()
+EMPTY_DATABASE_FILE_CONTENT: Final[bytes] = _build_empty_database()
 """The empty database from which every log starts: page 1 in WAL mode, with the same bytes on every machine.
 
 It follows https://sqlite.org/fileformat2.html, sections 1.3 and 1.6: 4096-byte pages, UTF-8, and write and read version
@@ -77,7 +77,7 @@ _UINT32_MASK: Final = 0xFFFFFFFF
 _WAL_HEADER_STRUCT = struct.Struct(">IIII8sII")
 FRAME_HEADER_STRUCT: Final = struct.Struct(">II8sII")
 """A WAL frame header: page number, database size in pages (0 unless the frame commits), salts and checksum."""
-_FRAME_PREFIX_STRUCT = struct.Struct(">II8s")
+_FRAME_HEADER_NO_CHECKSUM_STRUCT = struct.Struct(">II8s")
 _CHECKSUM_STRUCT = struct.Struct(">II")
 
 
@@ -143,12 +143,12 @@ def checksum(data: bytes | memoryview, start: Checksum, order: ByteOrder) -> Che
     return s1, s2
 
 
-def write_frame_page(
+def write_page_into_frame_buffer(
     frames: bytearray, index: int, page: int, database_pages: int, content: bytes | memoryview
 ) -> None:
     """Write a page into frame `index` (from 0) of a buffer. `fill_frame_checksums` adds the salts and the checksum."""
     offset = index * FRAME_BYTES
-    _FRAME_PREFIX_STRUCT.pack_into(frames, offset, page, database_pages, b"")
+    _FRAME_HEADER_NO_CHECKSUM_STRUCT.pack_into(frames, offset, page, database_pages, b"")
     frames[offset + FRAME_HEADER_BYTES : offset + FRAME_BYTES] = content
 
 
@@ -168,7 +168,9 @@ def fill_frame_checksums(frames: bytearray, salts: bytes, start: Checksum, order
     return s1, s2
 
 
-def _checksum_weights(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple[Checksum, Checksum]]:
+def _linear_checksum_coefficients(
+    pairs: int,
+) -> tuple[list[Checksum], list[Checksum], tuple[Checksum, Checksum]]:
     """Return the coefficients that express the WAL checksum of `pairs` pairs of words as a linear function.
 
     They are the weights of each pair in the sums s1 and s2, and the 2x2 matrix that multiplies the initial checksum.
@@ -188,15 +190,15 @@ def _checksum_weights(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple
     return first[::-1], second[::-1], ((a, b), (c, d))
 
 
-def _frame_checksum_weights() -> tuple[tuple[Uint32Array, Uint32Array], tuple[Checksum, Checksum]]:
+def _frame_checksum_coefficients() -> tuple[tuple[Uint32Array, Uint32Array], tuple[Checksum, Checksum]]:
     """Return the word weights and the 2x2 matrix that compute a WAL frame's checksum with two dot products.
 
     The frame's salts and its checksum field have weight zero.
     """
-    first, second, step = _checksum_weights(1 + PAGE_SIZE // 8)
+    first, second, step = _linear_checksum_coefficients(1 + PAGE_SIZE // 8)
     for weights in (first, second):
         weights[1:1] = [(0, 0), (0, 0)]
     return (np.array(first, np.uint32).ravel(), np.array(second, np.uint32).ravel()), step
 
 
-_FRAME_CHECKSUM_WEIGHTS, _FRAME_CHECKSUM_MATRIX = _frame_checksum_weights()
+_FRAME_CHECKSUM_WEIGHTS, _FRAME_CHECKSUM_MATRIX = _frame_checksum_coefficients()

@@ -15,8 +15,8 @@ from raylite.actors.stream.codec import (
     Frame,
     FrameParser,
     ProtocolViolation,
-    append_payload_frame,
-    decode_payload,
+    append_message_frame,
+    decode_wire_message,
 )
 from raylite.actors.stream.handshake import ClientHandshake, Endpoint, Identity, TlsContexts
 from raylite.actors.stream.server import RegionDelayFunction, set_dead_peer_timeout
@@ -85,7 +85,7 @@ class BlockingConnection:
         with contextlib.ExitStack() as undo:
             undo.callback(self.close)
             request = bytearray()
-            size = append_payload_frame(request, REQUEST, self._last_request_number, query)
+            size = append_message_frame(request, REQUEST, self._last_request_number, query)
             if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
                 raise LimitExceeded(
                     "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
@@ -96,7 +96,7 @@ class BlockingConnection:
                 self._socket.settimeout(seconds)
                 self._socket.sendall(request)
                 frame = self._read_frame()
-                response = decode_payload(frame.payload)
+                response = decode_wire_message(frame.payload)
                 if (frame.kind, frame.request_number) != (REPLY, self._last_request_number) or not isinstance(
                     response, Answer | Failure
                 ):

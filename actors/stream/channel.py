@@ -10,10 +10,10 @@ from collections import deque
 from typing import Final, Protocol
 
 from raylite.actors.stream.channel_codec import (
-    CLOSE,
-    CREDIT,
-    DATA,
-    MAX_DATA_BYTES,
+    CLOSE_FRAME_KIND,
+    CREDIT_FRAME_KIND,
+    DATA_FRAME_KIND,
+    MAX_DATA_FRAME_PAYLOAD_BYTES,
     encode_close_reason,
     encode_credit,
 )
@@ -64,6 +64,7 @@ class MultiplexedChannel(asyncio.Transport):
     """
 
     __slots__ = (
+        "_bytes_received_while_paused",
         "_credit_owed_to_peer_bytes",
         "_is_closed",
         "_is_closing",
@@ -71,9 +72,8 @@ class MultiplexedChannel(asyncio.Transport):
         "_is_writing_paused",
         "_multiplexer",
         "_send_backlog",
+        "_send_backlog_head_offset",
         "_send_credit_bytes",
-        "_sent_bytes_of_first_backlog_write",
-        "_unread_bytes",
         "buffered_bytes",
         "channel_number",
         "connection",
@@ -88,8 +88,8 @@ class MultiplexedChannel(asyncio.Transport):
         self._send_backlog: deque[memoryview] | None = (
             None  # an empty deque is larger than the rest of a channel
         )
-        self._sent_bytes_of_first_backlog_write = 0
-        self._send_credit_bytes, self._credit_owed_to_peer_bytes, self._unread_bytes = (
+        self._send_backlog_head_offset = 0
+        self._send_credit_bytes, self._credit_owed_to_peer_bytes, self._bytes_received_while_paused = (
             FLOW_CONTROL_WINDOW_BYTES,
             0,
             0,
@@ -106,27 +106,27 @@ class MultiplexedChannel(asyncio.Transport):
         size, shared_socket = len(data), self._multiplexer
         if self._send_backlog is None:
             if (
-                size <= MAX_DATA_BYTES
+                size <= MAX_DATA_FRAME_PAYLOAD_BYTES
                 and size <= self._send_credit_bytes
                 and not shared_socket.is_send_buffer_full
             ):
                 self._send_credit_bytes -= size
-                shared_socket.send_frame(DATA, self.channel_number, data)
+                shared_socket.send_frame(DATA_FRAME_KIND, self.channel_number, data)
                 return
             self._send_backlog = deque()
         self._send_backlog.append(memoryview(data))
         shared_socket.schedule_channel_send(self)
         self._add_buffered_bytes(size)
-        if not self._is_writing_paused and self.get_write_buffer_size() > limits.WRITE_BUFFER_BYTES:
+        if not self._is_writing_paused and self.get_write_buffer_size() > limits.SOCKET_WRITE_BUFFER_BYTES:
             self._is_writing_paused = True
             self.connection.pause_writing()
 
     def get_write_buffer_size(self) -> int:
         """Return the number of bytes that have been written but not yet passed to the shared socket."""
-        return self.buffered_bytes - self._unread_bytes - self._sent_bytes_of_first_backlog_write
+        return self.buffered_bytes - self._bytes_received_while_paused - self._send_backlog_head_offset
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Do nothing, because every connection has the limit WRITE_BUFFER_BYTES."""
+        """Do nothing, because every connection has the limit SOCKET_WRITE_BUFFER_BYTES."""
 
     def pause_reading(self) -> None:
         """Stop granting flow control credit to the peer, so that it stops sending.
@@ -139,8 +139,8 @@ class MultiplexedChannel(asyncio.Transport):
         """Resume granting flow control credit to the peer."""
         if not self._is_closed:
             self._is_reading = True
-            self._add_buffered_bytes(-self._unread_bytes)
-            self._unread_bytes = 0
+            self._add_buffered_bytes(-self._bytes_received_while_paused)
+            self._bytes_received_while_paused = 0
             self._grant_credit_to_peer()
 
     def is_closing(self) -> bool:
@@ -169,7 +169,7 @@ class MultiplexedChannel(asyncio.Transport):
         if self._is_reading:
             self._grant_credit_to_peer()
         else:
-            self._unread_bytes += len(data)
+            self._bytes_received_while_paused += len(data)
             self._add_buffered_bytes(len(data))
         self.connection.data_received(bytes(data))
 
@@ -190,15 +190,15 @@ class MultiplexedChannel(asyncio.Transport):
             return 0
         first = self._send_backlog[0]
         data = first[
-            self._sent_bytes_of_first_backlog_write : self._sent_bytes_of_first_backlog_write
-            + min(MAX_DATA_BYTES, self._send_credit_bytes)
+            self._send_backlog_head_offset : self._send_backlog_head_offset
+            + min(MAX_DATA_FRAME_PAYLOAD_BYTES, self._send_credit_bytes)
         ]
         self._send_credit_bytes -= len(data)
-        self._sent_bytes_of_first_backlog_write += len(data)
-        self._multiplexer.send_frame(DATA, self.channel_number, data)
-        if self._sent_bytes_of_first_backlog_write == len(first):
+        self._send_backlog_head_offset += len(data)
+        self._multiplexer.send_frame(DATA_FRAME_KIND, self.channel_number, data)
+        if self._send_backlog_head_offset == len(first):
             self._send_backlog.popleft()
-            self._sent_bytes_of_first_backlog_write = 0
+            self._send_backlog_head_offset = 0
             self._add_buffered_bytes(-len(first))
         if self._send_backlog:
             self._multiplexer.schedule_channel_send(self)
@@ -206,7 +206,9 @@ class MultiplexedChannel(asyncio.Transport):
             self._send_backlog = None
         if self._is_closing:
             self.close()
-        elif self._is_writing_paused and self.get_write_buffer_size() <= limits.WRITE_BUFFER_BYTES // 4:
+        elif (
+            self._is_writing_paused and self.get_write_buffer_size() <= limits.SOCKET_WRITE_BUFFER_BYTES // 4
+        ):
             self._is_writing_paused = False
             self.connection.resume_writing()
         return len(data)
@@ -214,7 +216,7 @@ class MultiplexedChannel(asyncio.Transport):
     def reset(self, reason: str) -> None:
         """Close the channel at once and send CLOSE to the peer. `reason` is empty for an orderly close."""
         if not self._is_closed:
-            self._multiplexer.send_frame(CLOSE, self.channel_number, encode_close_reason(reason))
+            self._multiplexer.send_frame(CLOSE_FRAME_KIND, self.channel_number, encode_close_reason(reason))
             self.close_without_notifying_peer(reason)
 
     def close_without_notifying_peer(self, reason: str) -> None:
@@ -222,7 +224,7 @@ class MultiplexedChannel(asyncio.Transport):
         if not self._is_closed:
             self._is_closed = self._is_closing = True
             self._add_buffered_bytes(-self.buffered_bytes)
-            self._send_backlog, self._sent_bytes_of_first_backlog_write, self._unread_bytes = None, 0, 0
+            self._send_backlog, self._send_backlog_head_offset, self._bytes_received_while_paused = None, 0, 0
             self._multiplexer.remove_channel(self, reason)
 
     def _add_buffered_bytes(self, size: int) -> None:
@@ -232,6 +234,6 @@ class MultiplexedChannel(asyncio.Transport):
     def _grant_credit_to_peer(self) -> None:
         if self._credit_owed_to_peer_bytes >= _MIN_CREDIT_GRANT_BYTES:
             self._multiplexer.send_frame(
-                CREDIT, self.channel_number, encode_credit(self._credit_owed_to_peer_bytes)
+                CREDIT_FRAME_KIND, self.channel_number, encode_credit(self._credit_owed_to_peer_bytes)
             )
             self._credit_owed_to_peer_bytes = 0

@@ -3,7 +3,7 @@
     OPEN    dialler   the target actor, and the caller's name and region; numbers only increase
     ACCEPT  listener  the target exists; the dialler waits for this only if the target is a hosted primary or replica
     REFUSE  listener  a reason; the target has received nothing, and never will
-    DATA    both      at most MAX_DATA_BYTES of the channel's byte stream
+    DATA    both      at most MAX_DATA_FRAME_PAYLOAD_BYTES of the channel's byte stream
     CREDIT  both      u32: the peer may send this many more bytes
     CLOSE   both      a reason, or nothing for an orderly close; ends both directions
 
@@ -19,16 +19,16 @@ import msgspec
 
 from raylite.actors.stream.codec import FRAME_HEADER_STRUCT, ProtocolViolation
 
-OPEN: Final = 32
-ACCEPT: Final = 33
-REFUSE: Final = 34
-DATA: Final = 35
-CREDIT: Final = 36
-CLOSE: Final = 37
+OPEN_FRAME_KIND: Final = 32
+ACCEPT_FRAME_KIND: Final = 33
+REFUSE_FRAME_KIND: Final = 34
+DATA_FRAME_KIND: Final = 35
+CREDIT_FRAME_KIND: Final = 36
+CLOSE_FRAME_KIND: Final = 37
 
-MAX_DATA_BYTES: Final = 64 << 10
+MAX_DATA_FRAME_PAYLOAD_BYTES: Final = 64 << 10
 """The largest payload of a DATA frame, which is what one channel may send before the next has its turn."""
-MAX_CHANNEL_FRAME_BYTES: Final = MAX_DATA_BYTES + FRAME_HEADER_STRUCT.size
+MAX_CHANNEL_FRAME_BYTES: Final = MAX_DATA_FRAME_PAYLOAD_BYTES + FRAME_HEADER_STRUCT.size
 _MAX_CLOSE_REASON_BYTES: Final = 1024
 _CREDIT_STRUCT: Final = struct.Struct(">I")
 
@@ -41,7 +41,7 @@ class OpenChannelRequest(msgspec.Struct, frozen=True, array_like=True):
     caller_region: str
 
 
-_OPEN_DECODER: Final = msgspec.msgpack.Decoder(OpenChannelRequest)
+_OPEN_REQUEST_DECODER: Final = msgspec.msgpack.Decoder(OpenChannelRequest)
 
 
 def encode_open_request(request: OpenChannelRequest) -> bytes:
@@ -52,7 +52,7 @@ def encode_open_request(request: OpenChannelRequest) -> bytes:
 def decode_open_request(payload: bytes | memoryview) -> OpenChannelRequest:
     """Decode a request to open a channel from an OPEN frame's payload, or raise `ProtocolViolation`."""
     try:
-        return _OPEN_DECODER.decode(payload)
+        return _OPEN_REQUEST_DECODER.decode(payload)
     except (ValueError, RecursionError) as error:
         raise ProtocolViolation(f"invalid request to open a channel: {error}") from error
 

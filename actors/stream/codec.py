@@ -1,7 +1,7 @@
 """Encodes and decodes the frames and payloads of the wire protocol, without I/O.
 
 A frame is big-endian: the length of the rest (u32), the kind (u8), the request number (u64), and the payload.
-A payload is one struct of the closed union `Payload`, in MessagePack. Any other input raises
+A payload is one struct of the closed union `WireMessage`, in MessagePack. Any other input raises
 `ProtocolViolation`, which ends the connection.
 """
 
@@ -20,7 +20,9 @@ from raylite.policies.features.calls import Call, CallFailure
 from raylite.policies.features.transfer import OpenExport, RunImport, TransferReply, TransferRequest
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode, Query, check_value_types
 
-Payload = ReplicationMessage | Query | Call | Answer | Failure | CallFailure | TransferRequest | TransferReply
+WireMessage = (
+    ReplicationMessage | Query | Call | Answer | Failure | CallFailure | TransferRequest | TransferReply
+)
 
 REQUEST: Final = 1
 REPLY: Final = 2
@@ -30,8 +32,8 @@ PING: Final = 4
 PONG: Final = 5
 GOAWAY: Final = 6
 """The last frame of a stopping actor. Requests numbered above the frame's number have not run and never will."""
-HELLO: Final = 16
-WELCOME: Final = 17
+HANDSHAKE_HELLO: Final = 16
+HANDSHAKE_WELCOME: Final = 17
 AUTH_PROOF: Final = 18
 HANDSHAKE_REFUSAL: Final = 19
 
@@ -61,32 +63,35 @@ class FrameParser:
     `ProtocolViolation` as soon as its four bytes have arrived, so no memory is allocated for such a frame.
     """
 
-    __slots__ = ("_data", "_offset", "max_frame_bytes")
+    __slots__ = ("_offset", "_received_bytes", "max_frame_bytes")
 
     def __init__(self, limit: int) -> None:
         self.max_frame_bytes = limit
-        self._data: bytes | bytearray = b""
+        self._received_bytes: bytes | bytearray = b""
         self._offset = 0
 
     def feed(self, data: bytes) -> None:
         """Add received bytes to the buffer."""
-        if self._offset == len(self._data):
-            self._data, self._offset = data, 0
+        if self._offset == len(self._received_bytes):
+            self._received_bytes, self._offset = data, 0
             return
-        if self._offset or not isinstance(self._data, bytearray):
-            self._data, self._offset = bytearray(memoryview(self._data)[self._offset :]), 0
-        self._data += data
+        if self._offset or not isinstance(self._received_bytes, bytearray):
+            self._received_bytes, self._offset = (
+                bytearray(memoryview(self._received_bytes)[self._offset :]),
+                0,
+            )
+        self._received_bytes += data
 
     def next_frame(self) -> Frame | None:
         """Return the next complete frame, or None if more bytes are needed.
 
         Raises `ProtocolViolation` if the frame's declared length is too small or exceeds `max_frame_bytes`.
         """
-        data, at = self._data, self._offset
+        data, at = self._received_bytes, self._offset
         available = len(data) - at
         if available < _FRAME_LENGTH_FIELD_BYTES:
             if not available:
-                self._data, self._offset = b"", 0
+                self._received_bytes, self._offset = b"", 0
             return None
         (length,) = _FRAME_LENGTH_STRUCT.unpack_from(data, at)
         if not _MIN_FRAME_LENGTH <= length <= self.max_frame_bytes:
@@ -108,7 +113,7 @@ def append_frame(
     buffer += payload
 
 
-def append_payload_frame(buffer: bytearray, kind: int, number: int, payload: Payload) -> int:
+def append_message_frame(buffer: bytearray, kind: int, number: int, payload: WireMessage) -> int:
     """Encode a payload as a frame at the end of `buffer`, and return the payload's size in bytes.
 
     Raises `ParameterError` for a query that cannot be encoded or has values that SQLite does not support.
@@ -134,14 +139,14 @@ def append_payload_frame(buffer: bytearray, kind: int, number: int, payload: Pay
     return size
 
 
-def encode_payload(payload: Payload) -> bytes:
-    """Encode a payload without a frame header. Raises the same errors as `append_payload_frame`."""
+def encode_wire_message(payload: WireMessage) -> bytes:
+    """Encode a payload without a frame header. Raises the same errors as `append_message_frame`."""
     buffer = bytearray()
-    append_payload_frame(buffer, REQUEST, 0, payload)
+    append_message_frame(buffer, REQUEST, 0, payload)
     return bytes(memoryview(buffer)[FRAME_HEADER_STRUCT.size :])
 
 
-def decode_payload(encoded: bytes | memoryview) -> Payload:
+def decode_wire_message(encoded: bytes | memoryview) -> WireMessage:
     """Decode and validate a payload. Raise `ProtocolViolation` if it is invalid."""
     try:
         payload = _DECODER.decode(encoded)
@@ -164,4 +169,4 @@ def decode_payload(encoded: bytes | memoryview) -> Payload:
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_DECODER: Final[msgspec.msgpack.Decoder[Payload]] = msgspec.msgpack.Decoder(Payload)
+_DECODER: Final[msgspec.msgpack.Decoder[WireMessage]] = msgspec.msgpack.Decoder(WireMessage)

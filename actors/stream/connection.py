@@ -33,11 +33,11 @@ from raylite.actors.stream.codec import (
     REPLY,
     REQUEST,
     FrameParser,
-    Payload,
     ProtocolViolation,
+    WireMessage,
     append_frame,
-    append_payload_frame,
-    decode_payload,
+    append_message_frame,
+    decode_wire_message,
 )
 from raylite.actors.stream.handshake import ACTOR_STOPPED_REASON, Peer
 from raylite.policies import limits
@@ -45,14 +45,14 @@ from raylite.policies.errors import Error, LimitExceeded, NoReply, OutcomeUnknow
 from raylite.policies.query import Failure, error_from_failure, error_to_failure
 
 _ReplyT = TypeVar("_ReplyT")
-HandlerResult = Awaitable[Payload | None] | Payload | None
-RequestHandler = Callable[["Connection", Payload], HandlerResult]
+HandlerResult = Awaitable[WireMessage | None] | WireMessage | None
+RequestHandler = Callable[["Connection", WireMessage], HandlerResult]
 """Handles one request without blocking, and returns the reply, an awaitable of it, or None for an empty reply.
 
 A raylite error that it raises becomes the reply. Any other exception ends the connection and goes to
 `on_crash`.
 """
-ReplyCallback = Callable[[Payload | Error | None], None]
+ReplyCallback = Callable[[WireMessage | Error | None], None]
 """A callback that receives a request's reply, its error, or None for an empty reply."""
 CrashCallback = Callable[[BaseException], None]
 BytesLike = bytes | bytearray | memoryview
@@ -74,12 +74,12 @@ class WriteBatcher:
     sockets are flushed last, because the connections on their channels write into them.
 
     Attributes:
-        defers_multiplexed_socket_flushes: Set while a multiplexed socket handles a batch of frames. `flush` then leaves
+        is_multiplexed_flush_paused: Set while a multiplexed socket handles a batch of frames. `flush` then leaves
             all such sockets for later.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.defers_multiplexed_socket_flushes = False
+        self.is_multiplexed_flush_paused = False
         self._multiplexed_sockets_to_flush: deque[Flushable] = deque()
         self._loop = loop
         self._buffers_to_flush: list[SendBuffer] = []
@@ -106,7 +106,7 @@ class WriteBatcher:
             finally:
                 for outgoing in queued:
                     self.add_send_buffer(outgoing)
-        if self._multiplexed_sockets_to_flush and not self.defers_multiplexed_socket_flushes:
+        if self._multiplexed_sockets_to_flush and not self.is_multiplexed_flush_paused:
             try:
                 while self._multiplexed_sockets_to_flush:
                     self._multiplexed_sockets_to_flush.popleft().flush()
@@ -119,8 +119,8 @@ class SendBuffer:
     """The outgoing frames of one socket or channel, with an optional simulated one-way `delay` in seconds.
 
     Attributes:
-        delayed_bytes: The bytes that are waiting out the simulated delay.
-        is_writing_paused: Whether the transport holds more than WRITE_BUFFER_BYTES that the peer has not read.
+        bytes_in_simulated_delay: The bytes that are waiting out the simulated delay.
+        is_writing_paused: Whether the transport holds more than SOCKET_WRITE_BUFFER_BYTES that the peer has not read.
         last_sent_request_number: The highest number of this side's requests that was handed to the transport.
     """
 
@@ -141,24 +141,24 @@ class SendBuffer:
         )
         self._buffer = bytearray()
         self._last_queued_request_number = 0
-        self._delayed_writes: deque[tuple[float, int, bytearray]] = deque()
-        self.delayed_bytes = 0
-        self._delay_timer: asyncio.TimerHandle | None = None
-        transport.set_write_buffer_limits(high=limits.WRITE_BUFFER_BYTES)
+        self._writes_in_simulated_delay: deque[tuple[float, int, bytearray]] = deque()
+        self.bytes_in_simulated_delay = 0
+        self._simulated_delay_timer: asyncio.TimerHandle | None = None
+        transport.set_write_buffer_limits(high=limits.SOCKET_WRITE_BUFFER_BYTES)
 
     @property
     def unsent_bytes(self) -> int:
         """The number of bytes that the operating system has not accepted yet."""
-        return len(self._buffer) + self.delayed_bytes + self._transport.get_write_buffer_size()
+        return len(self._buffer) + self.bytes_in_simulated_delay + self._transport.get_write_buffer_size()
 
     def queue_frame(
-        self, kind: int, number: int, payload: Payload | None = None, *, is_request: bool = False
+        self, kind: int, number: int, payload: WireMessage | None = None, *, is_request: bool = False
     ) -> None:
         """Encode a frame and queue it for the next flush of the `WriteBatcher`.
 
         With `is_request`, `number` becomes `last_sent_request_number` once the transport has the frame.
 
-        Raises `LimitExceeded` if the frame exceeds `MAX_FRAME_BYTES`, and the errors of `append_payload_frame`
+        Raises `LimitExceeded` if the frame exceeds `MAX_FRAME_BYTES`, and the errors of `append_message_frame`
         if the payload cannot be encoded. After an error nothing is queued.
         """
         if not self._buffer:
@@ -167,7 +167,7 @@ class SendBuffer:
             append_frame(self._buffer, kind, number)
         else:
             start = len(self._buffer)
-            size = append_payload_frame(self._buffer, kind, number, payload)
+            size = append_message_frame(self._buffer, kind, number, payload)
             if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
                 del self._buffer[start:]
                 raise LimitExceeded(
@@ -175,13 +175,13 @@ class SendBuffer:
                 )
         if is_request:
             self._last_queued_request_number = number
-        if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
+        if len(self._buffer) > limits.SOCKET_WRITE_BUFFER_BYTES:
             self.flush()
 
     def queue_encoded_frame(self, kind: int, number: int, payload: BytesLike) -> None:
         """Queue a frame whose payload is already encoded. The caller, a multiplexed socket, must then call `flush`."""
         append_frame(self._buffer, kind, number, payload)
-        if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
+        if len(self._buffer) > limits.SOCKET_WRITE_BUFFER_BYTES:
             self.flush()
 
     def flush(self) -> None:
@@ -190,11 +190,11 @@ class SendBuffer:
             return
         data, self._buffer = self._buffer, bytearray()
         if self._simulated_delay_seconds:
-            self._delayed_writes.append(
+            self._writes_in_simulated_delay.append(
                 (self._loop.time() + self._simulated_delay_seconds, self._last_queued_request_number, data)
             )
-            self.delayed_bytes += len(data)
-            self._start_delay_timer()
+            self.bytes_in_simulated_delay += len(data)
+            self._start_simulated_delay_timer()
         else:
             self.last_sent_request_number = self._last_queued_request_number
             try:
@@ -202,54 +202,58 @@ class SendBuffer:
             except RuntimeError:  # uvloop raises this on a closed transport, and `connection_lost` follows
                 return
 
-    def flush_without_delay(self) -> None:
+    def flush_skipping_simulated_delay(self) -> None:
         """Hand all queued and delayed frames to the transport at once."""
-        self._buffer = bytearray().join([*(data for _, _, data in self._delayed_writes), self._buffer])
-        self._delayed_writes.clear()
-        self._simulated_delay_seconds, self.delayed_bytes = 0.0, 0
+        self._buffer = bytearray().join(
+            [*(data for _, _, data in self._writes_in_simulated_delay), self._buffer]
+        )
+        self._writes_in_simulated_delay.clear()
+        self._simulated_delay_seconds, self.bytes_in_simulated_delay = 0.0, 0
         self.flush()
 
     def discard_frames(self) -> None:
         """Discard all queued and delayed frames."""
         self._buffer.clear()
-        self._delayed_writes.clear()
-        self.delayed_bytes = 0
-        if self._delay_timer is not None:
-            self._delay_timer.cancel()
+        self._writes_in_simulated_delay.clear()
+        self.bytes_in_simulated_delay = 0
+        if self._simulated_delay_timer is not None:
+            self._simulated_delay_timer.cancel()
 
-    def _start_delay_timer(self) -> None:
-        if self._delay_timer is None:
-            self._delay_timer = self._loop.call_at(self._delayed_writes[0][0], self._send_due_writes)
+    def _start_simulated_delay_timer(self) -> None:
+        if self._simulated_delay_timer is None:
+            self._simulated_delay_timer = self._loop.call_at(
+                self._writes_in_simulated_delay[0][0], self._send_writes_after_simulated_delay
+            )
 
-    def _send_due_writes(self) -> None:
-        self._delay_timer = None
+    def _send_writes_after_simulated_delay(self) -> None:
+        self._simulated_delay_timer = None
         now = self._loop.time() + _TIMER_RESOLUTION_SECONDS
-        while self._delayed_writes and self._delayed_writes[0][0] <= now:
-            _, self.last_sent_request_number, data = self._delayed_writes.popleft()
-            self.delayed_bytes -= len(data)
+        while self._writes_in_simulated_delay and self._writes_in_simulated_delay[0][0] <= now:
+            _, self.last_sent_request_number, data = self._writes_in_simulated_delay.popleft()
+            self.bytes_in_simulated_delay -= len(data)
             self._transport.write(data)
-        if self._delayed_writes:
-            self._start_delay_timer()
+        if self._writes_in_simulated_delay:
+            self._start_simulated_delay_timer()
 
 
 class DeferredReply(asyncio.Future[_ReplyT]):
     """A future that a handler returns in place of a reply. The connection sends the reply as soon as it is resolved.
 
-    Other callers can await it like any future. The connection sets `send_callback`, which avoids a turn of the event
+    Other callers can await it like any future. The connection sets `send_reply_callback`, which avoids a turn of the event
     loop.
     """
 
-    send_callback: Callable[[_ReplyT], None] | None = None
+    send_reply_callback: Callable[[_ReplyT], None] | None = None
 
     def resolve(self, reply: _ReplyT) -> None:
         """Set the reply and send it, unless the future is already done."""
         if not self.done():
             self.set_result(reply)
-            if self.send_callback is not None:
-                self.send_callback(reply)
+            if self.send_reply_callback is not None:
+                self.send_reply_callback(reply)
 
 
-_ReplyCallbackOrFuture = ReplyCallback | asyncio.Future[Payload | None]
+_ReplyCallbackOrFuture = ReplyCallback | asyncio.Future[WireMessage | None]
 
 
 class Connection(asyncio.Protocol):
@@ -275,7 +279,7 @@ class Connection(asyncio.Protocol):
     ) -> None:  # fmt: skip
         self.peer, self.unanswered_incoming_count, self.waits_for_peer_close = peer, 0, False
         loop = self._loop = asyncio.get_running_loop()
-        self._transport, self._frame_parser, self._handler, self._on_crash = (
+        self._transport, self._frame_parser, self._request_handler, self._on_crash = (
             transport,
             frames,
             handler,
@@ -286,10 +290,10 @@ class Connection(asyncio.Protocol):
             SendBuffer(loop, transport, write_batcher, delay),
         )
         self._last_outgoing_request_number = self._last_handled_request_number = 0
-        self._reply_receivers_by_request: dict[int, _ReplyCallbackOrFuture] = {}
+        self._reply_waiters_by_request_number: dict[int, _ReplyCallbackOrFuture] = {}
         self._pong_futures: dict[int, asyncio.Future[None]] = {}
-        self._replies_awaiting_buffer_space: deque[tuple[int, Payload | None, int]] = deque()
-        self._handler_tasks: dict[asyncio.Future[Payload | None], None] = {}
+        self._replies_awaiting_buffer_space: deque[tuple[int, WireMessage | None, int]] = deque()
+        self._handler_tasks: dict[asyncio.Future[WireMessage | None], None] = {}
         self._is_reading, self._is_fenced = True, False
         self._close_reason: str | None = None
         self._closed_future: asyncio.Future[str] = loop.create_future()
@@ -301,7 +305,7 @@ class Connection(asyncio.Protocol):
 
     # Sending requests
 
-    def send_with_callback(self, message: Payload, on_reply: _ReplyCallbackOrFuture) -> None:
+    def send_with_callback(self, message: WireMessage, on_reply: _ReplyCallbackOrFuture) -> None:
         """Send a request. `on_reply` gets the reply, an error or None exactly once, and never during this call."""
         refusal = self._error_preventing_send()
         if refusal is None:
@@ -313,19 +317,19 @@ class Connection(asyncio.Protocol):
                 refusal = error
             else:
                 self._last_outgoing_request_number += 1
-                self._reply_receivers_by_request[self._last_outgoing_request_number] = on_reply
+                self._reply_waiters_by_request_number[self._last_outgoing_request_number] = on_reply
                 return
         self._loop.call_soon(self._deliver_error, on_reply, refusal)
 
-    def start_request(self, message: Payload) -> asyncio.Future[Payload | None]:
+    def start_request(self, message: WireMessage) -> asyncio.Future[WireMessage | None]:
         """Send a request, and return a future of its reply with no timeout. Cancelling it does not stop the request."""
-        waiting: asyncio.Future[Payload | None] = self._loop.create_future()
+        waiting: asyncio.Future[WireMessage | None] = self._loop.create_future()
         self.send_with_callback(message, waiting)
         return waiting
 
     async def call(
-        self, message: Payload, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
-    ) -> Payload | None:
+        self, message: WireMessage, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
+    ) -> WireMessage | None:
         """Send a request and return the peer's reply, or None for an empty reply.
 
         If the peer replies with an error, that error is raised. Raises `NoReply` on timeout.
@@ -336,8 +340,8 @@ class Connection(asyncio.Protocol):
         return reply
 
     async def request(
-        self, message: Payload, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
-    ) -> Payload | None:
+        self, message: WireMessage, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
+    ) -> WireMessage | None:
         """Send a request and return its reply, even if the reply is a `Failure`, which carries an error and a bookmark.
 
         `call` raises the error of such a reply instead.
@@ -360,7 +364,7 @@ class Connection(asyncio.Protocol):
     @property
     def pending_request_count(self) -> int:
         """The number of this side's requests that have no reply yet, including those whose caller gave up."""
-        return len(self._reply_receivers_by_request) + len(self._pong_futures)
+        return len(self._reply_waiters_by_request_number) + len(self._pong_futures)
 
     # Closing
 
@@ -395,15 +399,15 @@ class Connection(asyncio.Protocol):
         Responses that are already queued still leave, and this side can still send requests.
         """
 
-        def reject(connection: Connection, payload: Payload) -> None:
+        def reject(connection: Connection, payload: WireMessage) -> None:
             raise Unreachable(actor, reason)
 
         if not self._is_fenced:
             while self._replies_awaiting_buffer_space:
                 self._send_reply(*self._replies_awaiting_buffer_space.popleft())
-        self._handler, self._is_fenced = reject, True
+        self._request_handler, self._is_fenced = reject, True
 
-    def abort_as_undelivered(self, reason: str) -> None:
+    def abort_with_requests_undelivered(self, reason: str) -> None:
         """End a connection whose peer has received nothing. Pending requests fail with `Unreachable`."""
         self._send_buffer.last_sent_request_number = 0
         self.abort(reason)
@@ -433,7 +437,7 @@ class Connection(asyncio.Protocol):
         """Send GOAWAY, close the connection, and cancel the coroutines of its handlers except the calling one."""
         if self._close_reason is None:
             self._send_buffer.queue_frame(GOAWAY, self._last_handled_request_number)
-            self._send_buffer.flush_without_delay()
+            self._send_buffer.flush_skipping_simulated_delay()
             self._mark_closed_and_fail_requests("the connection was closed for a shutdown")
             if not self.waits_for_peer_close:
                 self._transport.close()
@@ -466,7 +470,7 @@ class Connection(asyncio.Protocol):
         """Send the replies that were held back, because the transport's buffer has drained."""
         self._send_buffer.is_writing_paused = False
         while self._replies_awaiting_buffer_space and not self._send_buffer.is_writing_paused:
-            self._send_or_hold_reply(*self._replies_awaiting_buffer_space.popleft())
+            self._send_or_queue_reply(*self._replies_awaiting_buffer_space.popleft())
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail pending requests, because the transport has closed."""
@@ -491,17 +495,17 @@ class Connection(asyncio.Protocol):
                 kind, number, payload = frame
                 if kind == REPLY:
                     self._deliver_reply(
-                        self._reply_receivers_by_request.pop(number, None), decode_payload(payload)
+                        self._reply_waiters_by_request_number.pop(number, None), decode_wire_message(payload)
                     )
                 elif kind == REQUEST:
-                    self._handle_request(number, decode_payload(payload))
+                    self._handle_request(number, decode_wire_message(payload))
                 elif kind == EMPTY_REPLY:
-                    self._deliver_reply(self._reply_receivers_by_request.pop(number, None), None)
+                    self._deliver_reply(self._reply_waiters_by_request_number.pop(number, None), None)
                 elif kind == PONG:
                     self._deliver_reply(self._pong_futures.pop(number, None), None)
                 elif kind == PING:
                     self.unanswered_incoming_count += 1
-                    self._send_or_hold_reply(number, None, PONG)
+                    self._send_or_queue_reply(number, None, PONG)
                 elif kind == GOAWAY:
                     self._send_buffer.last_sent_request_number = min(
                         self._send_buffer.last_sent_request_number, number
@@ -520,7 +524,7 @@ class Connection(asyncio.Protocol):
         else:
             self._write_batcher.flush()
 
-    def _handler_tasks_except_current(self) -> list[asyncio.Future[Payload | None]]:
+    def _handler_tasks_except_current(self) -> list[asyncio.Future[WireMessage | None]]:
         return [task for task in self._handler_tasks if task is not asyncio.current_task()]
 
     def _error_preventing_send(self) -> Error | None:
@@ -531,7 +535,7 @@ class Connection(asyncio.Protocol):
         if self._close_reason is not None:
             return Unreachable(self.peer.actor_name, self._close_reason)
         if (
-            len(self._reply_receivers_by_request) + len(self._pong_futures)
+            len(self._reply_waiters_by_request_number) + len(self._pong_futures)
             >= limits.MAX_REQUESTS_PER_CONNECTION
         ):
             return Overloaded(
@@ -539,7 +543,7 @@ class Connection(asyncio.Protocol):
                 f"{limits.MAX_REQUESTS_PER_CONNECTION:,} requests in flight",
                 limits.MAX_REQUESTS_PER_CONNECTION,
             )
-        has_backlog = self._send_buffer.is_writing_paused or self._send_buffer.delayed_bytes
+        has_backlog = self._send_buffer.is_writing_paused or self._send_buffer.bytes_in_simulated_delay
         if has_backlog and self._send_buffer.unsent_bytes > limits.MAX_UNSENT_BYTES_PER_CONNECTION:
             return Overloaded(
                 f"the send buffer of the connection to {self.peer.actor_name} is full "
@@ -550,7 +554,9 @@ class Connection(asyncio.Protocol):
         return None
 
     def _deliver_reply(
-        self, waiting: _ReplyCallbackOrFuture | asyncio.Future[None] | None, result: Payload | Error | None
+        self,
+        waiting: _ReplyCallbackOrFuture | asyncio.Future[None] | None,
+        result: WireMessage | Error | None,
     ) -> None:
         """Pass a reply or an error to the request's callback or future. A callback's exception propagates."""
         if waiting is None:
@@ -578,19 +584,19 @@ class Connection(asyncio.Protocol):
         finally:
             timer.cancel()
 
-    def _handle_request(self, number: int, message: Payload) -> None:
+    def _handle_request(self, number: int, message: WireMessage) -> None:
         self.unanswered_incoming_count += 1
         if not self._is_fenced:
             self._last_handled_request_number = number
         try:
-            reply = self._handler(self, message)
+            reply = self._request_handler(self, message)
         except Error as error:
             reply = error_to_failure(error)
         if isinstance(reply, DeferredReply) and not reply.done():
-            reply.send_callback = partial(self._send_or_hold_reply, number)
+            reply.send_reply_callback = partial(self._send_or_queue_reply, number)
             return
         if reply is None or isinstance(reply, msgspec.Struct):
-            self._send_or_hold_reply(number, reply)
+            self._send_or_queue_reply(number, reply)
             return
         future = asyncio.ensure_future(reply)
         if future is not reply:
@@ -598,10 +604,10 @@ class Connection(asyncio.Protocol):
             future.add_done_callback(self._handler_tasks.pop)
         future.add_done_callback(partial(self._on_handler_finished, number))
 
-    def _on_handler_finished(self, number: int, future: asyncio.Future[Payload | None]) -> None:
+    def _on_handler_finished(self, number: int, future: asyncio.Future[WireMessage | None]) -> None:
         """Send the reply of an asynchronous handler that has finished."""
         if future.cancelled():
-            reply: Payload | None = error_to_failure(
+            reply: WireMessage | None = error_to_failure(
                 NoReply("the request was cancelled", "the server had already started to run it")
             )
         elif (error := future.exception()) is None:
@@ -611,9 +617,9 @@ class Connection(asyncio.Protocol):
         else:
             self._abort_and_report_crash(error)
             return
-        self._send_or_hold_reply(number, reply)
+        self._send_or_queue_reply(number, reply)
 
-    def _send_or_hold_reply(self, number: int, reply: Payload | None, kind: int = REPLY) -> None:
+    def _send_or_queue_reply(self, number: int, reply: WireMessage | None, kind: int = REPLY) -> None:
         """Send a reply, or queue it while the transport's write buffer is full."""
         if self._close_reason is not None:
             return
@@ -622,7 +628,7 @@ class Connection(asyncio.Protocol):
         else:
             self._send_reply(number, reply, kind)
 
-    def _send_reply(self, number: int, reply: Payload | None, kind: int) -> None:
+    def _send_reply(self, number: int, reply: WireMessage | None, kind: int) -> None:
         if self._is_fenced and kind == REPLY and not isinstance(reply, Failure):
             reply = error_to_failure(stopped_before_reply_error())
         if reply is None and kind == REPLY:
@@ -658,10 +664,10 @@ class Connection(asyncio.Protocol):
         self._send_buffer.discard_frames()
         self._replies_awaiting_buffer_space.clear()
         lost: dict[int, _ReplyCallbackOrFuture | asyncio.Future[None]] = {
-            **self._reply_receivers_by_request,
+            **self._reply_waiters_by_request_number,
             **self._pong_futures,
         }
-        self._reply_receivers_by_request.clear()
+        self._reply_waiters_by_request_number.clear()
         self._pong_futures.clear()
         for number, waiting in lost.items():
             kind = NoReply if number <= last_sent else Unreachable

@@ -27,9 +27,9 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.stream.codec import (
     AUTH_PROOF,
+    HANDSHAKE_HELLO,
     HANDSHAKE_REFUSAL,
-    HELLO,
-    WELCOME,
+    HANDSHAKE_WELCOME,
     Frame,
     ProtocolViolation,
     append_frame,
@@ -38,14 +38,14 @@ from raylite.policies.errors import Error, Unauthorized, Unreachable
 from raylite.policies.versions import PROTOCOL
 
 _MAGIC: Final = int.from_bytes(b"raylite", "big")
-_PROTOCOL_NUMBER: Final = _MAGIC << 8 | PROTOCOL
+_MAGIC_AND_PROTOCOL_VERSION: Final = _MAGIC << 8 | PROTOCOL
 _MAC_BYTES: Final = 32
 _NONCE_BYTES: Final = 32
 ACTOR_STOPPED_REASON: Final = "the actor has stopped"
 """The reason of the `Unreachable` error with which a fenced actor rejects a connection or a request."""
 
 
-def derive_key(token: bytes, system_id: str) -> bytes:
+def derive_auth_key(token: bytes, system_id: str) -> bytes:
     """Derive the system's 32-byte key: HKDF-SHA256 (RFC 5869) of the cluster's token, salted with the system's id."""
     return hkdf(token, system_id.encode(), b"raylite stream")
 
@@ -64,7 +64,7 @@ def new_process_id() -> str:
 class Identity:
     """The name, region and key with which an actor authenticates itself in a handshake.
 
-    `auth_key` comes from `derive_key`. `process_id` is a random id that changes whenever the process restarts.
+    `auth_key` comes from `derive_auth_key`. `process_id` is a random id that changes whenever the process restarts.
     """
 
     actor_name: str
@@ -144,13 +144,13 @@ def _decode_greeting(encoded: bytes) -> _Greeting:
 
 
 def _compute_mac(key: bytes, role: bytes, hello: bytes, welcome: bytes) -> bytes:
-    sizes = struct.pack(">QII", _PROTOCOL_NUMBER, len(hello), len(welcome))
+    sizes = struct.pack(">QII", _MAGIC_AND_PROTOCOL_VERSION, len(hello), len(welcome))
     return hmac.digest(key, b"".join((b"raylite ", role, sizes, hello, welcome)), "sha256")
 
 
 def _encode_handshake_frame(kind: int, payload: bytes) -> bytes:
     buffer = bytearray()
-    append_frame(buffer, kind, _PROTOCOL_NUMBER, payload)
+    append_frame(buffer, kind, _MAGIC_AND_PROTOCOL_VERSION, payload)
     return bytes(buffer)
 
 
@@ -175,7 +175,7 @@ class ClientHandshake:
 
     def encode_hello(self) -> bytes:
         """Return the HELLO frame, which starts the handshake."""
-        return _encode_handshake_frame(HELLO, self._hello_payload)
+        return _encode_handshake_frame(HANDSHAKE_HELLO, self._hello_payload)
 
     def receive(self, frame: Frame) -> tuple[Peer, bytes]:
         """Check the server's first frame, and return the authenticated peer and the AUTH_PROOF frame to send.
@@ -191,7 +191,7 @@ class ClientHandshake:
             raise self._unreachable_error(bytes(frame.payload).decode(errors="replace"), advice)
         if version != PROTOCOL:
             raise self._unreachable_error(_describe_version_mismatch(version, PROTOCOL), advice)
-        if frame.kind != WELCOME:
+        if frame.kind != HANDSHAKE_WELCOME:
             raise ProtocolViolation(f"handshake failed: expected WELCOME, received frame kind {frame.kind}")
         mac, welcome = bytes(frame.payload[:_MAC_BYTES]), bytes(frame.payload[_MAC_BYTES:])
         greeting = _decode_greeting(welcome)
@@ -246,7 +246,7 @@ class ServerHandshake:
         version = _parse_protocol_version(frame)
         if version != PROTOCOL:
             raise _refusal_error(_describe_version_mismatch(PROTOCOL, version))
-        if frame.kind != HELLO:
+        if frame.kind != HANDSHAKE_HELLO:
             raise ProtocolViolation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)
         greeting = _decode_greeting(hello)
@@ -261,16 +261,18 @@ class ServerHandshake:
             _encode_greeting(identity),
             greeting.to_peer(),
         )
-        return _encode_handshake_frame(WELCOME, self._mac_for_role(b"listener") + self._welcome_payload)
+        return _encode_handshake_frame(
+            HANDSHAKE_WELCOME, self._compute_mac_for_sender_role(b"listener") + self._welcome_payload
+        )
 
     def _handle_proof(self, frame: Frame) -> Peer:
-        if frame.kind != AUTH_PROOF or frame.request_number != _PROTOCOL_NUMBER:
+        if frame.kind != AUTH_PROOF or frame.request_number != _MAGIC_AND_PROTOCOL_VERSION:
             raise ProtocolViolation(f"handshake failed: expected PROOF, received frame kind {frame.kind}")
-        if not hmac.compare_digest(bytes(frame.payload), self._mac_for_role(b"dialler")):
+        if not hmac.compare_digest(bytes(frame.payload), self._compute_mac_for_sender_role(b"dialler")):
             raise HandshakeRefused(f"{self._peer.actor_name} failed authentication")
         return self._peer
 
-    def _mac_for_role(self, role: bytes) -> bytes:
+    def _compute_mac_for_sender_role(self, role: bytes) -> bytes:
         return _compute_mac(self._identity.auth_key, role, self._hello_payload, self._welcome_payload)
 
 

@@ -39,7 +39,7 @@ Above this limit, the channel with the largest buffer is reset.
 """
 NO_SUCH_ACTOR_REASON: Final = "the actor does not run in the process that was dialled"
 """The reason of the `Unreachable` error for a hosted primary or replica that is not in its last known host."""
-_MAX_BYTES_PER_FLUSH: Final = limits.WRITE_BUFFER_BYTES
+_MAX_BYTES_PER_FLUSH: Final = limits.SOCKET_WRITE_BUFFER_BYTES
 """The maximum bytes of channel backlog that one flush sends, so that a large message does not occupy the event loop."""
 _FIRST_PING_INTERVAL_SECONDS: Final = 0.1
 """The first interval between pings on a multiplexed socket. The interval then doubles with each ping.
@@ -74,9 +74,9 @@ class MultiplexedSocket(asyncio.Protocol):
         self._close_reason: str | None = None
         self._transport_closed_future: asyncio.Future[None] = loop.create_future()
         self._ping_or_close_timer: asyncio.TimerHandle | None = None
-        self._pinged_at: float | None = None
+        self._pending_ping_sent_at: float | None = None
         self._peer_silence_seconds: float | None = None
-        self._on_round_trip: Callable[[float], None] | None = None
+        self._on_ping_round_trip_ms: Callable[[float], None] | None = None
 
     def __repr__(self) -> str:
         state = self._close_reason or f"{len(self._channels)} channels"
@@ -104,8 +104,8 @@ class MultiplexedSocket(asyncio.Protocol):
             raise Unreachable(actor, _too_many_channels_reason())
         number = self._last_channel_number = self._last_channel_number + 1
         request = wire.OpenChannelRequest(actor, caller.identity.actor_name, caller.identity.region)
-        self.send_frame(wire.OPEN, number, wire.encode_open_request(request))
-        connection = self._attach_connection(
+        self.send_frame(wire.OPEN_FRAME_KIND, number, wire.encode_open_request(request))
+        connection = self._create_channel_and_connection(
             number, caller, Peer(actor, self.peer.region, self.peer.process_id), kind
         )
         if actor == self.peer.actor_name:
@@ -127,7 +127,7 @@ class MultiplexedSocket(asyncio.Protocol):
 
     def start_pinging(self, on_round_trip: Callable[[float], None] | None = None) -> None:
         """Ping the peer from now on, and abort if it goes silent. `on_round_trip` gets each round trip in ms."""
-        self._on_round_trip = on_round_trip
+        self._on_ping_round_trip_ms = on_round_trip
         if self._close_reason is None:
             self._ping(_FIRST_PING_INTERVAL_SECONDS / 2)
 
@@ -237,7 +237,7 @@ class MultiplexedSocket(asyncio.Protocol):
 
     def handle_received_frames(self) -> None:
         """Handle the frames that have arrived. The responses of all channels leave in one write."""
-        self._write_batcher.defers_multiplexed_socket_flushes = True
+        self._write_batcher.is_multiplexed_flush_paused = True
         try:
             while self._close_reason is None and (frame := self._frame_parser.next_frame()) is not None:
                 self._handle_frame(*frame)
@@ -249,66 +249,74 @@ class MultiplexedSocket(asyncio.Protocol):
         except ProtocolViolation as violation:
             self.abort(f"protocol violation: {violation}")
         finally:
-            self._write_batcher.defers_multiplexed_socket_flushes = False
+            self._write_batcher.is_multiplexed_flush_paused = False
             self._write_batcher.flush()
 
     # Internals
 
     def _handle_frame(self, kind: int, number: int, payload: memoryview) -> None:
-        if wire.ACCEPT <= kind <= wire.CLOSE:
+        if wire.ACCEPT_FRAME_KIND <= kind <= wire.CLOSE_FRAME_KIND:
             if (channel := self._channels.get(number)) is not None:
                 try:
                     self._handle_channel_frame(channel, kind, payload)
                 except ProtocolViolation as violation:
                     channel.reset(f"protocol violation: {violation}")
-        elif kind == wire.OPEN and self._find_actor is not None and number > self._last_channel_number:
+        elif (
+            kind == wire.OPEN_FRAME_KIND
+            and self._find_actor is not None
+            and number > self._last_channel_number
+        ):
             self._last_channel_number = number
             self._accept_channel(number, payload, self._find_actor)
         elif kind == PING:
             self.send_frame(PONG, number)
-        elif kind == PONG and self._pinged_at is not None:
-            began, self._pinged_at = self._pinged_at, None
-            if self._on_round_trip is not None:
-                self._on_round_trip(1000 * (boottime() - began))
+        elif kind == PONG and self._pending_ping_sent_at is not None:
+            began, self._pending_ping_sent_at = self._pending_ping_sent_at, None
+            if self._on_ping_round_trip_ms is not None:
+                self._on_ping_round_trip_ms(1000 * (boottime() - began))
         else:
             raise ProtocolViolation(f"unexpected frame of kind {kind} for channel {number}")
 
     def _handle_channel_frame(self, channel: MultiplexedChannel, kind: int, payload: memoryview) -> None:
-        if kind == wire.DATA:
+        if kind == wire.DATA_FRAME_KIND:
             channel.receive(payload)
-        elif kind == wire.CREDIT:
+        elif kind == wire.CREDIT_FRAME_KIND:
             channel.add_send_credit(wire.decode_credit(payload))
-        elif kind == wire.CLOSE:
+        elif kind == wire.CLOSE_FRAME_KIND:
             channel.close_without_notifying_peer(wire.decode_close_reason(payload))
         elif self._find_actor is not None:
             raise ProtocolViolation("only the listener accepts or refuses a channel")
-        elif kind == wire.ACCEPT:
+        elif kind == wire.ACCEPT_FRAME_KIND:
             self._resolve_channel_open_future(channel.channel_number, "")
         else:
             reason = wire.decode_close_reason(payload) or NO_SUCH_ACTOR_REASON
             channel.close_without_notifying_peer(reason)
-            channel.connection.abort_as_undelivered(reason)
+            channel.connection.abort_with_requests_undelivered(reason)
 
     def _accept_channel(self, number: int, payload: memoryview, find: ActorLookup) -> None:
         try:
             request = wire.decode_open_request(payload)
         except ProtocolViolation as violation:
-            self.send_frame(wire.REFUSE, number, wire.encode_close_reason(f"protocol violation: {violation}"))
+            self.send_frame(
+                wire.REFUSE_FRAME_KIND, number, wire.encode_close_reason(f"protocol violation: {violation}")
+            )
             return
         if len(self._channels) >= MAX_CHANNELS_PER_SOCKET:
-            self.send_frame(wire.REFUSE, number, wire.encode_close_reason(_too_many_channels_reason()))
+            self.send_frame(
+                wire.REFUSE_FRAME_KIND, number, wire.encode_close_reason(_too_many_channels_reason())
+            )
         elif (target := find(request.target_actor_name)) is None:
-            self.send_frame(wire.REFUSE, number, wire.encode_close_reason(NO_SUCH_ACTOR_REASON))
+            self.send_frame(wire.REFUSE_FRAME_KIND, number, wire.encode_close_reason(NO_SUCH_ACTOR_REASON))
         elif self._close_reason is None:
-            self._attach_connection(
+            self._create_channel_and_connection(
                 number,
                 target,
                 Peer(request.caller_actor_name, request.caller_region, self.peer.process_id),
                 Connection,
             )
-            self.send_frame(wire.ACCEPT, number)
+            self.send_frame(wire.ACCEPT_FRAME_KIND, number)
 
-    def _attach_connection(
+    def _create_channel_and_connection(
         self, number: int, local_actor: LocalActor, peer: Peer, kind: type[_ConnectionT]
     ) -> _ConnectionT:
         channel = self._channels[number] = MultiplexedChannel(self, number)
@@ -346,8 +354,8 @@ class MultiplexedSocket(asyncio.Protocol):
         self._peer_silence_seconds = silent
         pause = min(2 * paused_seconds, limits.PEER_UNRESPONSIVE_SECONDS)
         self._ping_or_close_timer = self._loop.call_later(pause, self._ping, pause)
-        if self._pinged_at is None:
-            self._pinged_at = boottime()
+        if self._pending_ping_sent_at is None:
+            self._pending_ping_sent_at = boottime()
             self.send_frame(PING, 0)
 
     def _mark_closed_and_end_channels(self, reason: str) -> None:

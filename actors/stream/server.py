@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import describe_exception
-from raylite.actors.stream.codec import Frame, FrameParser, Payload, ProtocolViolation
+from raylite.actors.stream.codec import Frame, FrameParser, ProtocolViolation, WireMessage
 from raylite.actors.stream.connection import Connection, CrashCallback, RequestHandler, WriteBatcher
 from raylite.actors.stream.group import ConnectionGroup, LocalActor
 from raylite.actors.stream.handshake import (
@@ -50,12 +50,12 @@ def simulated_region_delay(settings: Settings) -> RegionDelayFunction | None:
     return (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000) if settings.wan else None
 
 
-def reject_request(connection: Connection, payload: Payload) -> None:
+def reject_all_requests(connection: Connection, payload: WireMessage) -> None:
     """Reject an incoming request. This is the request handler of a client, which only sends requests."""
     raise Unreachable("the connecting process", "the client side of this connection does not accept requests")
 
 
-def report_crash(error: BaseException) -> None:
+def report_crash_to_event_loop(error: BaseException) -> None:
     """Pass a handler's exception to the event loop's exception handler. This is the default `on_crash`."""
     asyncio.get_running_loop().call_exception_handler(
         {"message": "a stream handler crashed", "exception": error}
@@ -145,7 +145,7 @@ class Server:
     @classmethod
     async def start(
         cls, identity: Identity, handler: RequestHandler, host: str, port: int = 0, *,
-        on_crash: CrashCallback = report_crash,
+        on_crash: CrashCallback = report_crash_to_event_loop,
         tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
         write_batcher: WriteBatcher | None = None,
         connections: ConnectionGroup | None = None, find_guest: ActorLookup = lambda name: None,
@@ -218,7 +218,7 @@ class Server:
         return self._endpoint
 
     @property
-    def port_problems(self) -> tuple[str, ...]:
+    def listen_error_messages(self) -> tuple[str, ...]:
         """A status message that says why the server has no port to listen on. Empty while it listens."""
         error = self._no_free_port_error
         return () if error is None else (f"{error.summary}. {error.advice}",)
@@ -377,7 +377,7 @@ class _ServerHandshakeProtocol(asyncio.Protocol):
 
 
 async def connect(
-    identity: Identity, endpoint: Endpoint, handler: RequestHandler, *, on_crash: CrashCallback = report_crash,
+    identity: Identity, endpoint: Endpoint, handler: RequestHandler, *, on_crash: CrashCallback = report_crash_to_event_loop,
     tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
     write_batcher: WriteBatcher | None = None,
     seconds: float = limits.CONNECT_TIMEOUT_SECONDS, connections: ConnectionGroup | None = None,
@@ -461,8 +461,10 @@ class _ClientHandshakeProtocol(asyncio.Protocol, Generic[_ProtocolT]):
         ready: asyncio.Future[_ProtocolT],
     ) -> None:  # fmt: skip
         self._handshake, self._endpoint = handshake, endpoint
-        self._create_protocol: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = opened
-        self._ready_future: asyncio.Future[_ProtocolT] = ready
+        self._create_post_handshake_protocol: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = (
+            opened
+        )
+        self._authenticated_connection_future: asyncio.Future[_ProtocolT] = ready
         self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
         self._transport: asyncio.Transport | None = None
 
@@ -496,20 +498,20 @@ class _ClientHandshakeProtocol(asyncio.Protocol, Generic[_ProtocolT]):
 
     def _handle_frame(self, frame: Frame) -> None:
         transport = self._transport
-        if transport is None or self._ready_future.done():
+        if transport is None or self._authenticated_connection_future.done():
             return
         peer, proof = self._handshake.receive(frame)
         transport.write(proof)
-        connection = self._create_protocol(transport, self._frame_parser, peer)
-        self._ready_future.set_result(connection)
+        connection = self._create_post_handshake_protocol(transport, self._frame_parser, peer)
+        self._authenticated_connection_future.set_result(connection)
         connection.handle_received_frames()
 
     def _fail_handshake(self, error: Error) -> None:
-        if not self._ready_future.done():
-            self._ready_future.set_exception(error)
+        if not self._authenticated_connection_future.done():
+            self._authenticated_connection_future.set_exception(error)
 
 
 def set_dead_peer_timeout(connected: socket.socket) -> None:
     """Make a TCP socket fail if its peer goes silent. The kernel would wait 15 minutes for a vanished machine."""
     if connected.family is not socket.AF_UNIX:
-        machine.current_machine.set_tcp_timeout(connected, limits.TCP_TIMEOUT_SECONDS)
+        machine.current_machine.set_tcp_ack_timeout(connected, limits.TCP_TIMEOUT_SECONDS)

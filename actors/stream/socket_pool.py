@@ -48,7 +48,7 @@ class MultiplexedSocketPool:
         tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
         round_trips: RoundTripTimeRecorder | None = None,
     ) -> None:  # fmt: skip
-        self._locate_process, self._round_trip_recorder = locate, round_trips
+        self._look_up_process_endpoint, self._round_trip_recorder = locate, round_trips
         self._connect = partial(
             connect_multiplexed_socket, identity, tls=tls, distance=distance, write_batcher=write_batcher
         )
@@ -66,7 +66,7 @@ class MultiplexedSocketPool:
         return (
             shared_socket
             if shared_socket is not None and shared_socket.is_open
-            else await self._get_or_start_dial_task(name)
+            else await self._await_shared_dial_task(name)
         )
 
     async def socket_to_endpoint(self, endpoint: Endpoint) -> MultiplexedSocket:
@@ -79,7 +79,7 @@ class MultiplexedSocketPool:
         return (
             shared_socket
             if shared_socket is not None and shared_socket.is_open
-            else await self._get_or_start_dial_task(process)
+            else await self._await_shared_dial_task(process)
         )
 
     async def stop(self) -> None:
@@ -94,7 +94,7 @@ class MultiplexedSocketPool:
         for shared_socket in shared_sockets:
             await shared_socket.wait_closed()
 
-    async def _get_or_start_dial_task(self, process: str | Endpoint) -> MultiplexedSocket:
+    async def _await_shared_dial_task(self, process: str | Endpoint) -> MultiplexedSocket:
         if self._is_stopped:
             raise Unreachable(str(process), _SHUTTING_DOWN_REASON)
         dial = self._dial_tasks.get(process)
@@ -111,7 +111,7 @@ class MultiplexedSocketPool:
     async def _dial(self, process: str | Endpoint) -> MultiplexedSocket | Error:
         try:
             if isinstance(process, str):
-                return await self.socket_to_endpoint(await self._locate_process(process))
+                return await self.socket_to_endpoint(await self._look_up_process_endpoint(process))
             shared_socket = await self._connect(process)
         except Error as error:
             return error

@@ -17,7 +17,7 @@ import apsw
 import msgspec
 
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
-from raylite.actors.core.idempotency import encode_keyed_outcomes
+from raylite.actors.core.idempotency import encode_idempotency_records
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
@@ -25,7 +25,7 @@ from raylite.actors.scheduler.memory import MemoryBudget
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.actors.sqlite.engine import Engine, ExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_database_file
+from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_file_integrity_and_digest
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, must_store_outcome
@@ -44,8 +44,8 @@ from raylite.policies.query import Query
 from raylite.policies.quorum import Members
 from raylite.policies.status import DatabaseFileCheck
 
-_FIRST_COMMIT_POLL_SECONDS: Final = 0.0002
-_MAX_COMMIT_POLL_SECONDS: Final = 0.02
+_MIN_COMMIT_POLL_INTERVAL_SECONDS: Final = 0.0002
+_MAX_COMMIT_POLL_INTERVAL_SECONDS: Final = 0.02
 """The longest pause while a read waits for a commit to become a log entry, which usually takes less than 1 ms."""
 
 
@@ -62,7 +62,7 @@ class JobResult(msgspec.Struct, frozen=True):
     created_log_entry: bool
 
 
-class PrimaryFile:
+class PrimaryDatabaseFile:
     """The open database file of a primary. Its content always matches the newest log entry.
 
     The main file holds only committed pages, so no checkpoint runs while an entry in the WAL waits for its quorum.
@@ -83,7 +83,7 @@ class PrimaryFile:
     ) -> None:
         """Open the file. `deliver` gets every new log chunk in order, even if the write's client no longer waits."""
         self.database_path = generation.database_path
-        self._file_generation, self._log_entry_writer, self._deliver_chunks = generation, writer, deliver
+        self._file_generation, self._log_entry_writer, self._on_new_log_chunks = generation, writer, deliver
         self._idempotency_keys = generation.idempotency_keys
         self._running_queries: Sequence[Query] = ()
         self._query_outcomes_to_store: Sequence[ExecutionResult] = ()
@@ -95,7 +95,7 @@ class PrimaryFile:
         self._database_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             self.engine = Engine.open_writer(
-                str(path), self._log_commit, config, extensions, statements=cached_statements
+                str(path), self._create_log_entry_for_commit, config, extensions, statements=cached_statements
             )
         except Error:
             os.close(self._database_fd)
@@ -122,7 +122,7 @@ class PrimaryFile:
         if cursor is None:
             execution = self.memory_budget.execute(self.engine, query, seconds, refusal)
         else:
-            execution = cursor.run_and_spool(
+            execution = cursor.execute_and_spool_batches(
                 partial(self.memory_budget.execute, self.engine, query, seconds, refusal, math.inf)
             )
         if (
@@ -131,7 +131,7 @@ class PrimaryFile:
             and self._log_entry_writer.last_chunk_position == before
         ):
             # The retry changed nothing, but an earlier attempt may still be in flight, and must not run later.
-            self.log_query_outcome(query, execution)
+            self.append_query_outcome_to_log(query, execution)
         self._running_queries = ()
         return self.build_job_result(execution, before)
 
@@ -149,10 +149,10 @@ class PrimaryFile:
         abandoned = ExecutionResult(
             [], False, StatementError("the write was abandoned after its response was lost")
         )
-        self.log_query_outcome(query, abandoned)
+        self.append_query_outcome_to_log(query, abandoned)
         return self.build_job_result(abandoned, before)
 
-    def build_skipped_query_result(self, error: Error | None = None) -> JobResult:
+    def build_unexecuted_query_result(self, error: Error | None = None) -> JobResult:
         """Return the `JobResult` of a query that is not run. `error` says why."""
         return self.build_job_result(
             ExecutionResult([], False, error), self._log_entry_writer.last_chunk_position
@@ -164,7 +164,7 @@ class PrimaryFile:
         A query whose idempotency key is known gets its stored result, and one whose key may have been evicted
         gets `KeyForgotten`. Such a query does not run, and does not affect the others.
 
-        Raises `GroupRolledBack` if a query fails. None of the queries has then taken effect.
+        Raises `GroupCommitRolledBack` if a query fails. None of the queries has then taken effect.
         """
         before, stored = (
             self._log_entry_writer.last_chunk_position,
@@ -184,12 +184,12 @@ class PrimaryFile:
         new_results = iter([JobResult(one, position, one.wrote and position != before) for one in executions])
         return [one or next(new_results) for one in stored]
 
-    def run_transaction_step(self, query: Query, refusal: Error | None = None) -> ExecutionResult:
+    def run_query_in_open_transaction(self, query: Query, refusal: Error | None = None) -> ExecutionResult:
         """Run one query inside a transaction that the calling job controls. Its idempotency key is ignored."""
         return self.memory_budget.execute(self.engine, query, query.seconds, refusal)
 
     @contextlib.contextmanager
-    def store_outcomes_on_commit(
+    def store_query_outcomes_on_commit(
         self, queries: Sequence[Query], outcomes: Sequence[ExecutionResult]
     ) -> Generator[None]:
         """Return a context in which a commit also logs each query's result or error under its idempotency key."""
@@ -199,10 +199,10 @@ class PrimaryFile:
         finally:
             self._running_queries = self._query_outcomes_to_store = ()
 
-    def log_query_outcome(self, query: Query, outcome: ExecutionResult) -> None:
+    def append_query_outcome_to_log(self, query: Query, outcome: ExecutionResult) -> None:
         """Create a log entry with only the query's result or error, so that no other attempt at the query can run."""
-        with self.store_outcomes_on_commit((query,), (outcome,)):
-            self._deliver_chunks(
+        with self.store_query_outcomes_on_commit((query,), (outcome,)):
+            self._on_new_log_chunks(
                 [self._log_entry_writer.create_empty_entry(self._encode_query_outcomes([outcome]))]
             )
 
@@ -219,13 +219,13 @@ class PrimaryFile:
         """The newest log entry, which may not be committed yet."""
         return self._log_entry_writer.last_chunk_position
 
-    def run_with_engine(self, write: Callable[[Engine], ExecutionResult]) -> JobResult:
+    def run_on_write_connection(self, write: Callable[[Engine], ExecutionResult]) -> JobResult:
         """Call `write` with the write connection's `Engine`, within the memory budget, and return its result."""
         before = self._log_entry_writer.last_chunk_position
         with self.memory_budget.track_usage(self.engine):
             return self.build_job_result(write(self.engine), before)
 
-    def replace_content(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
+    def replace_database_content(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
         """Copy `source` over the database, as one log entry. Return the previous bookmark and the job's result."""
         before = self._log_entry_writer.last_chunk_position
         self.engine.replace_database(source)
@@ -240,7 +240,7 @@ class PrimaryFile:
             Snapshot(self.database_path, first_page, lambda: self._wal_reader.used_wal_bytes)
         ), result
 
-    def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
+    def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
         """Wait until any commit in progress has become a log entry, and return the newest entry's position.
 
         A read connection can see a commit before it is in the log. After this wait, the position covers all
@@ -249,7 +249,7 @@ class PrimaryFile:
         Raises `Unreachable` if the wait lasts beyond `deadline`.
         """
         commits = self.engine.commit_notifier
-        begun, pause = commits.started_commit_count, _FIRST_COMMIT_POLL_SECONDS
+        begun, pause = commits.started_commit_count, _MIN_COMMIT_POLL_INTERVAL_SECONDS
         while commits.finished_commit_count < begun:
             if boottime() > deadline:
                 raise Unreachable(
@@ -257,7 +257,7 @@ class PrimaryFile:
                     "the read timed out waiting for a concurrent write to be added to the log",
                 )
             machine.current_machine.sleep(pause)
-            pause = min(2 * pause, _MAX_COMMIT_POLL_SECONDS)
+            pause = min(2 * pause, _MAX_COMMIT_POLL_INTERVAL_SECONDS)
         return self._log_entry_writer.last_entry_position
 
     @property
@@ -271,13 +271,13 @@ class PrimaryFile:
         return limits.WAL_SNAPSHOT_BYTES if self._open_snapshots.has_open_snapshot else limits.WAL_PAUSE_BYTES
 
     @property
-    def has_unlogged_commit(self) -> bool:
+    def has_commit_missing_from_log(self) -> bool:
         """Whether SQLite committed a transaction that did not become a log entry. No write may follow it."""
         return self.engine.has_undelivered_commit
 
-    def log_membership_change(self, members: Members) -> None:
+    def append_membership_change_to_log(self, members: Members) -> None:
         """Create a log entry that changes the database's set of followers, and pass it on for replication."""
-        self._deliver_chunks([self._log_entry_writer.create_membership_entry(members)])
+        self._on_new_log_chunks([self._log_entry_writer.create_membership_entry(members)])
 
     def checkpoint(self, committed: Bookmark) -> int:
         """Copy the WAL into the database file if all of it is committed. Return the WAL's used size afterwards."""
@@ -293,7 +293,9 @@ class PrimaryFile:
 
     def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
         """Check the integrity of the whole database file in one read transaction."""
-        return check_database_file(self.engine, actor, region, self._log_entry_writer.last_chunk_position)
+        return check_file_integrity_and_digest(
+            self.engine, actor, region, self._log_entry_writer.last_chunk_position
+        )
 
     def release_memory(self) -> None:
         """Free the caches and descriptors that an idle database does not need."""
@@ -318,7 +320,7 @@ class PrimaryFile:
             return None
         tail, stored, sequence = (
             self._log_entry_writer.last_chunk_position,
-            self._idempotency_keys.find_outcome(query.key),
+            self._idempotency_keys.find_write_result(query.key),
             0,
         )
         if stored is not None:
@@ -342,13 +344,15 @@ class PrimaryFile:
             for query, execution in zip(self._running_queries, executions, strict=bool(executions))
             if query.key and (execution.wrote or query.repeated)
         ]
-        self._idempotency_keys.add_outcomes(self._log_entry_writer.last_chunk_position.sequence + 1, notes)
-        return encode_keyed_outcomes(notes)
+        self._idempotency_keys.add_write_results(
+            self._log_entry_writer.last_chunk_position.sequence + 1, notes
+        )
+        return encode_idempotency_records(notes)
 
-    def _log_commit(self, frames: int, executions: Sequence[ExecutionResult]) -> None:
+    def _create_log_entry_for_commit(self, frames: int, executions: Sequence[ExecutionResult]) -> None:
         commit = self._wal_reader.read_commit(frames)
         pages, notes = (
-            commit.page_frames,
+            commit.page_and_frame_numbers,
             self._encode_query_outcomes(self._query_outcomes_to_store or executions),
         )
         chunks: list[NewlyWrittenChunk] = []
@@ -359,6 +363,6 @@ class PrimaryFile:
             chunks.append(one)
             chunk_bytes += one.size_bytes
             if chunk_bytes >= limits.MAX_APPEND_MESSAGE_BYTES:
-                self._deliver_chunks(chunks)
+                self._on_new_log_chunks(chunks)
                 chunks, chunk_bytes = [], 0
-        self._deliver_chunks(chunks)
+        self._on_new_log_chunks(chunks)

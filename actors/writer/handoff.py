@@ -11,14 +11,14 @@ from raylite.actors.platform import machine
 from raylite.policies import limits
 
 
-class ChunkHandoff:
+class LogChunkHandoffQueue:
     """Carries new chunks from the writer's thread to the event loop, no faster than the followers commit them.
 
     The loop takes the chunks before it handles the results of the queries that created them.
     """
 
     def __init__(self, deliver: Callable[[Sequence[NewlyWrittenChunk]], None]) -> None:
-        self._deliver_chunks, self._is_closed = deliver, False
+        self._on_new_log_chunks, self._is_closed = deliver, False
         self._pending_chunks: deque[Sequence[NewlyWrittenChunk]] = deque()
         self._put_allowed_event = machine.current_machine.new_event()
         self._put_allowed_event.set()
@@ -43,7 +43,7 @@ class ChunkHandoff:
             leader
             and not self._is_closed
             and leader.chunk_window.end_ordinal - leader.commit_index.quorum_acked_chunk_ordinal
-            > limits.MAX_UNCOMMITTED_CHUNKS
+            > limits.MAX_UNCOMMITTED_LOG_CHUNKS
         ):
             self._put_allowed_event.clear()
         else:
@@ -58,7 +58,7 @@ class ChunkHandoff:
         while self._pending_chunks:
             chunks += self._pending_chunks.popleft()
         if (chunks or not self._put_allowed_event.is_set()) and not self._is_closed:
-            self._deliver_chunks(chunks)
+            self._on_new_log_chunks(chunks)
 
     def close(self) -> None:
         """Discard all chunks from now on, because clients were told that their writes were not applied."""

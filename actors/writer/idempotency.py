@@ -19,7 +19,7 @@ from raylite.policies.errors import (
 from raylite.policies.limits import OUTCOME_BYTES
 from raylite.policies.query import Rows, check_value_types
 
-_PRIMARY_SPECIFIC_ERRORS: Final = (Corrupt, Unavailable)
+_ERRORS_RETRYABLE_ON_NEW_PRIMARY: Final = (Corrupt, Unavailable)
 """Errors that are due to this primary and not to the query, so that another primary may still run the query."""
 
 
@@ -35,7 +35,7 @@ def must_store_outcome(execution: ExecutionResult) -> bool:
     if execution.error is None:
         return execution.wrote
     return isinstance(execution.error, TransactionLost) or not isinstance(
-        execution.error, _PRIMARY_SPECIFIC_ERRORS
+        execution.error, _ERRORS_RETRYABLE_ON_NEW_PRIMARY
     )
 
 

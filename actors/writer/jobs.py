@@ -14,7 +14,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import ScheduledRequest
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.stream.connection import Connection
-from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
 from raylite.policies.query import Failure, Mode, Query
@@ -47,7 +47,7 @@ class InteractiveTransaction:
         deadline: When the transaction times out. The clock starts when the transaction gets the writer.
         idle_deadline: When the transaction times out unless its next query has arrived.
         timeout_timer: Fires no later than the timeout of an idle transaction. It is kept between steps.
-        is_small_enough_for_event_loop: Whether the transaction has run only a few point statements, so that its commit
+        may_commit_on_event_loop: Whether the transaction has run only a few point statements, so that its commit
             is short too. A point statement has no loop, trigger or function call.
         end_reason: Why the transaction ended or must end, or "".
     """
@@ -58,15 +58,15 @@ class InteractiveTransaction:
         self.deadline = self.idle_deadline = math.inf
         self.timeout_timer: asyncio.TimerHandle | None = None
         self.end_reason = ""
-        self.is_small_enough_for_event_loop = True
+        self.may_commit_on_event_loop = True
 
 
 class WriteJob(ScheduledRequest):
     """A request that needs the write connection. Only `run` is called off the event loop.
 
     Attributes:
-        group_commit_kind: Jobs share a group only with jobs of the same kind, and overtake other kinds to join it.
-        requires_group_commit: Whether the job runs in a `JobGroup` even when it is alone, so that `run` is never
+        group_commit_compatibility_key: Jobs share a group only with jobs of the same kind, and overtake other kinds to join it.
+        requires_group_commit: Whether the job runs in a `GroupCommit` even when it is alone, so that `run` is never
             called.
         may_join_group_commit: Whether the job may share a SQLite transaction with other jobs.
         group_commit_wait_deadline: Until when the job may wait for others to join its group.
@@ -75,7 +75,7 @@ class WriteJob(ScheduledRequest):
 
     __slots__ = ("group_commit_wait_deadline", "may_join_group_commit", "transaction")
 
-    group_commit_kind: ClassVar[str] = "sql"
+    group_commit_compatibility_key: ClassVar[str] = "sql"
     requires_group_commit: ClassVar[bool] = False
 
     def __init__(self, query: Query, arrived: float, seconds: float, may_group: bool = False) -> None:
@@ -83,24 +83,28 @@ class WriteJob(ScheduledRequest):
         self.may_join_group_commit, self.group_commit_wait_deadline = may_group, 0.0
         self.transaction: InteractiveTransaction | None = None
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
+    def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         """Run the job outside a group, within `seconds`.
 
         `refusal` is the error that currently rejects writes, or None. The job must fail with it rather than write.
         """
         raise NotImplementedError
 
-    def may_run_on_event_loop(self, file: PrimaryFile) -> bool:
+    def may_run_on_event_loop(self, file: PrimaryDatabaseFile) -> bool:
         """Return whether the job is certain to be short enough to run on the event loop instead of a thread.
 
         This is not called for a primary that shares a host process with other databases.
         """
         return False
 
-    def create_group(
-        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
-    ) -> JobGroup | None:
-        """Return the `JobGroup` that runs `jobs` as one group commit. This job is the first of them.
+    def create_group_commit(
+        self,
+        jobs: Sequence[WriteJob],
+        file: PrimaryDatabaseFile,
+        refusal: Error | None,
+        wake: RequeueCallback,
+    ) -> GroupCommit | None:
+        """Return the `GroupCommit` that runs `jobs` as one group commit. This job is the first of them.
 
         Return None if the group lacks a resource, such as a process to run users' Python functions. The jobs
         then wait outside the writer's queue until `wake` is called.
@@ -120,7 +124,7 @@ JobFactory = Callable[[Query, float, float], WriteJob]
 """Creates the job for a client's query from its arrival time and its timeout, or raises to reject the query."""
 
 
-class JobGroup(abc.ABC):
+class GroupCommit(abc.ABC):
     """Runs jobs in one SQLite transaction, which becomes one log entry. Only `run` is called off the event loop.
 
     Attributes:
@@ -168,18 +172,18 @@ class InternalWriteJob(WriteJob):
 class JobRunner(Protocol):
     """The interface through which a feature, such as import, runs an `InternalWriteJob` on a primary.
 
-    `run` and `wait_until_open_and_track_query` raise `NotPrimary` if the primary is not open, or if the
+    `run` and `track_query_once_primary_is_open` raise `NotPrimary` if the primary is not open, or if the
     database id that they are given is not the primary's.
     """
 
-    async def wait_until_open(self, seconds: float) -> None:
+    async def wait_until_primary_is_open(self, seconds: float) -> None:
         """Wait for up to `seconds` while the primary is opening."""
 
     async def run(self, database_id: str, job: InternalWriteJob) -> tuple[JobResult, Bookmark]:
         """Queue a write job. Return its result and bookmark, once every log entry that the job saw is committed."""
         ...
 
-    def wait_until_open_and_track_query(self, database_id: str) -> AbstractAsyncContextManager[None]:
+    def track_query_once_primary_is_open(self, database_id: str) -> AbstractAsyncContextManager[None]:
         """Return a context manager that waits for the primary to open, and then counts as a query in flight.
 
         A drain of the primary therefore waits until the `async with` block has ended.

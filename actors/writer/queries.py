@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raylite.actors.sqlite.authorizer import is_cacheable
-from raylite.actors.sqlite.execution import GroupRolledBack
-from raylite.actors.writer.file import JobResult, PrimaryFile
-from raylite.actors.writer.jobs import JobGroup, RequeueCallback, WriteJob
+from raylite.actors.sqlite.authorizer import may_use_statement_cache
+from raylite.actors.sqlite.execution import GroupCommitRolledBack
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
+from raylite.actors.writer.jobs import GroupCommit, RequeueCallback, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.query import Mode, Query
 
-_GROUP_COMMIT_MODES: Final = (Mode.RUN, Mode.BATCH)
+_QUERY_MODES_ALLOWING_GROUP_COMMIT: Final = (Mode.RUN, Mode.BATCH)
 
 
 class QueryJob(WriteJob):
@@ -24,14 +24,14 @@ class QueryJob(WriteJob):
     def __init__(self, query: Query, arrived: float, seconds: float) -> None:
         # A retry runs alone, so that two attempts at one write are never in the same group.
         may_group = (
-            query.mode in _GROUP_COMMIT_MODES
+            query.mode in _QUERY_MODES_ALLOWING_GROUP_COMMIT
             and not (query.transaction or query.repeated)
-            and all(is_cacheable(one.sql) for one in query.statements)
+            and all(may_use_statement_cache(one.sql) for one in query.statements)
         )
         super().__init__(query, arrived, seconds, may_group)
         self._should_record_query_plan = False
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
+    def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         """Run the query or, if the client only asks whether a write took effect, look up its idempotency key."""
         query = self.query
         if query.mode is Mode.SETTLE:
@@ -41,7 +41,7 @@ class QueryJob(WriteJob):
             file.engine.record_successful_query(query)
         return result
 
-    def may_run_on_event_loop(self, file: PrimaryFile) -> bool:
+    def may_run_on_event_loop(self, file: PrimaryDatabaseFile) -> bool:
         """Return whether the query is short enough to run on the event loop.
 
         That holds for a point statement (one without a loop, trigger or function call), and for the commit of a few
@@ -51,37 +51,41 @@ class QueryJob(WriteJob):
         """
         query, transaction = self.query, self.transaction
         if transaction is not None and query.mode is Mode.COMMIT:
-            return transaction.is_small_enough_for_event_loop
+            return transaction.may_commit_on_event_loop
         is_point = file.engine.is_point_query(query)
         self._should_record_query_plan = not is_point
         if transaction is not None and not (is_point and query.step < limits.MAX_GROUP_COMMIT_QUERIES):
-            transaction.is_small_enough_for_event_loop = False
+            transaction.may_commit_on_event_loop = False
         return is_point
 
-    def create_group(
-        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
-    ) -> JobGroup:
-        """Return a `QueryGroup` that commits the queries of `jobs` in one transaction."""
-        return QueryGroup(jobs, file)
+    def create_group_commit(
+        self,
+        jobs: Sequence[WriteJob],
+        file: PrimaryDatabaseFile,
+        refusal: Error | None,
+        wake: RequeueCallback,
+    ) -> GroupCommit:
+        """Return a `QueryGroupCommit` that commits the queries of `jobs` in one transaction."""
+        return QueryGroupCommit(jobs, file)
 
 
-class QueryGroup(JobGroup):
+class QueryGroupCommit(GroupCommit):
     """Commits several queries in one transaction.
 
     A query that fails or is slow is requeued to run alone, and the others form new groups.
     """
 
-    def __init__(self, jobs: Sequence[WriteJob], file: PrimaryFile) -> None:
+    def __init__(self, jobs: Sequence[WriteJob], file: PrimaryDatabaseFile) -> None:
         super().__init__(jobs)
-        self._file = file
+        self._database_file = file
 
     def run(self) -> None:
         """Commit all queries or none."""
         try:
-            results = self._file.commit_group(
+            results = self._database_file.commit_group(
                 [job.query for job in self.jobs], limits.SLOW_QUERY_THRESHOLD_SECONDS
             )
-        except GroupRolledBack as error:
+        except GroupCommitRolledBack as error:
             self.rollback_cause = error
             self.jobs_to_run_alone = [
                 job for job in self.jobs if error.failed_query is None or error.failed_query is job.query

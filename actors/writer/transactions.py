@@ -17,7 +17,9 @@ from raylite.policies.errors import Error, TransactionLost
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Mode, Query, Statement
 
-_NOT_OPEN_REASON = "the current primary has no record of the transaction, probably because of a failover"
+_UNKNOWN_TRANSACTION_REASON = (
+    "the current primary has no record of the transaction, probably because of a failover"
+)
 _ROLLED_BACK_REASON = "the client requested a rollback"
 
 
@@ -28,9 +30,14 @@ class TransactionManager:
     """
 
     def __init__(self, name: str, writer: Writer, idleness: IdleTimer, config: Config) -> None:
-        self._database_name, self._writer, self._idle_timer, self._config = name, writer, idleness, config
+        self._database_name, self._writer, self._database_idle_timer, self._config = (
+            name,
+            writer,
+            idleness,
+            config,
+        )
         self._open_transactions: dict[str, InteractiveTransaction] = {}
-        self._end_reasons_by_id: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
+        self._end_reasons_by_transaction_id: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
         self._clients_watched_for_disconnect: set[Connection] = set()
 
     def attach_job_to_transaction(self, job: WriteJob, caller: Connection | None) -> None:
@@ -54,11 +61,11 @@ class TransactionManager:
         if query.mode is Mode.ROLLBACK and not is_idle:
             if transaction is not None:
                 self._abort(transaction, _ROLLED_BACK_REASON)
-            elif name not in self._end_reasons_by_id:  # the first query may still be in flight
-                self._end_reasons_by_id.put(name, _ROLLED_BACK_REASON)
+            elif name not in self._end_reasons_by_transaction_id:  # the first query may still be in flight
+                self._end_reasons_by_transaction_id.put(name, _ROLLED_BACK_REASON)
             raise self.build_transaction_lost_error(query)
         if transaction is None:
-            if query.step or name in self._end_reasons_by_id:
+            if query.step or name in self._end_reasons_by_transaction_id:
                 raise self.build_transaction_lost_error(query)
             job.transaction = self._begin(name, job, caller)
             return
@@ -97,8 +104,8 @@ class TransactionManager:
         transaction = self._open_transactions.get(name)
         return TransactionLost(
             self._database_name,
-            (transaction.end_reason if transaction else self._end_reasons_by_id.get(name))
-            or _NOT_OPEN_REASON,
+            (transaction.end_reason if transaction else self._end_reasons_by_transaction_id.get(name))
+            or _UNKNOWN_TRANSACTION_REASON,
         )
 
     @property
@@ -127,7 +134,7 @@ class TransactionManager:
         sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
         first = msgspec.structs.replace(job.query, statements=(Statement(sql),))
         transaction = self._open_transactions[name] = InteractiveTransaction(name, caller, first, job)
-        self._idle_timer.adjust_operations_in_progress(1)
+        self._database_idle_timer.adjust_operations_in_progress(1)
         if caller is not None and caller not in self._clients_watched_for_disconnect:
             self._clients_watched_for_disconnect.add(caller)
             caller.on_closed(lambda _: self._on_client_disconnected(caller))
@@ -136,10 +143,10 @@ class TransactionManager:
     def _set_timeout_timer(self, transaction: InteractiveTransaction) -> None:
         seconds = max(0.0, transaction.idle_deadline - boottime())
         transaction.timeout_timer = asyncio.get_running_loop().call_later(
-            seconds, self._on_timeout, transaction, transaction.idle_deadline
+            seconds, self._on_transaction_timeout, transaction, transaction.idle_deadline
         )
 
-    def _on_timeout(self, transaction: InteractiveTransaction, due: float) -> None:
+    def _on_transaction_timeout(self, transaction: InteractiveTransaction, due: float) -> None:
         transaction.timeout_timer = None
         if transaction.state is not TransactionState.IDLE:  # the end of the step sets the next timer
             return
@@ -169,5 +176,5 @@ class TransactionManager:
             transaction.timeout_timer.cancel()
         transaction.state, transaction.end_reason = TransactionState.ENDED, transaction.end_reason or reason
         del self._open_transactions[transaction.name]
-        self._end_reasons_by_id.put(transaction.name, transaction.end_reason)
-        self._idle_timer.adjust_operations_in_progress(-1)
+        self._end_reasons_by_transaction_id.put(transaction.name, transaction.end_reason)
+        self._database_idle_timer.adjust_operations_in_progress(-1)

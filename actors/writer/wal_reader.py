@@ -32,13 +32,13 @@ class WalCommit(msgspec.Struct, frozen=True):
 
     Attributes:
         database_page_count: The size of the database after the transaction.
-        page_frames: The number of each changed page and the frame of its last version, sorted by page number.
+        page_and_frame_numbers: The number of each changed page and the frame of its last version, sorted by page number.
         wal_salts: The WAL's salts. The frames stay valid until the salts change.
     """
 
     page_size: int
     database_page_count: int
-    page_frames: list[tuple[int, int]]
+    page_and_frame_numbers: list[tuple[int, int]]
     wal_salts: bytes
 
 

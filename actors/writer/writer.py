@@ -25,9 +25,9 @@ from raylite.actors.scheduler.request import (
 )
 from raylite.actors.scheduler.watchdog import interrupt_overdue_statement
 from raylite.actors.scheduler.workers import DatabaseWorkers, resolve_future_from_job
-from raylite.actors.writer.file import JobResult, PrimaryFile
-from raylite.actors.writer.handoff import ChunkHandoff
-from raylite.actors.writer.jobs import InteractiveTransaction, JobGroup, WriteJob
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
+from raylite.actors.writer.handoff import LogChunkHandoffQueue
+from raylite.actors.writer.jobs import GroupCommit, InteractiveTransaction, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded, TransactionLost, Unreachable
 from raylite.policies.query import Mode
@@ -114,29 +114,34 @@ class Writer:
 
     Attributes:
         open_transaction: The transaction that is open on the connection.
-        has_unlogged_commit: Whether SQLite committed something that did not become a log entry.
+        has_commit_missing_from_log: Whether SQLite committed something that did not become a log entry.
     """
 
     def __init__(
         self,
         name: str,
-        file: PrimaryFile,
+        file: PrimaryDatabaseFile,
         workers: DatabaseWorkers,
-        handoff: ChunkHandoff,
+        handoff: LogChunkHandoffQueue,
         owner: WriterOwner,
         transaction_seconds: float,
     ) -> None:
-        self._database_name, self._file, self._workers, self._owner = name, file, workers, owner
+        self._database_name, self._database_file, self._worker_threads, self._owner = (
+            name,
+            file,
+            workers,
+            owner,
+        )
         self._chunk_handoff, self._transaction_timeout_seconds = handoff, transaction_seconds
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
         self.open_transaction: InteractiveTransaction | None = None
-        self.has_unlogged_commit = False
+        self.has_commit_missing_from_log = False
         self._queue = RequestQueue[WriteJob](self._on_queue_timeout)
         self._priority_queue = RequestQueue[WriteJob](self._on_queue_timeout)
         self._awaiting_checkpoint_queue = RequestQueue[WriteJob](self._on_checkpoint_wait_timeout)
         self._jobs_awaiting_group_resource = RequestQueue[WriteJob](self._on_resource_wait_timeout)
-        self._running_group: JobGroup | None = None
+        self._running_group_commit: GroupCommit | None = None
         self._maintenance_queue: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._running_jobs: Sequence[WriteJob] | None = None
         self._group_commit_wait_timer: asyncio.TimerHandle | None = None
@@ -211,7 +216,7 @@ class Writer:
         job = transaction.latest_query_job
         self.reject_if_queued(job, TransactionLost(self._database_name, transaction.end_reason))
         if job.state is RequestState.RUNNING and job.query.mode is not Mode.COMMIT:
-            self._file.engine.interrupt()
+            self._database_file.engine.interrupt()
         self._loop.call_soon(self._start_queued_jobs)
 
     def resume_after_checkpoint(self) -> None:
@@ -227,7 +232,7 @@ class Writer:
 
     def stop(self) -> None:
         """Reject everything that is queued, and interrupt a running group. A job that runs alone continues."""
-        self._apply_event(WriterEvent.CLOSE)
+        self._apply_state_transition(WriterEvent.CLOSE)
         if self._group_commit_wait_timer is not None:
             self._group_commit_wait_timer.cancel()
         for queue in (
@@ -238,8 +243,8 @@ class Writer:
         ):
             for job in queue.drain():
                 self._owner.fail_request(job, self._closed_error())
-        if self._running_group is not None:
-            self._running_group.interrupt()
+        if self._running_group_commit is not None:
+            self._running_group_commit.interrupt()
         while self._maintenance_queue:
             future = self._maintenance_queue.popleft()[1]
             if not future.done():
@@ -250,14 +255,14 @@ class Writer:
 
         def has_ended() -> bool:
             if self._running_jobs:  # maintenance is never interrupted
-                self._file.engine.interrupt()
+                self._database_file.engine.interrupt()
             return self._running_jobs is None
 
         await wait_until(has_ended)
 
     def _release_memory(self) -> None:
         if self.state is not WriterState.CLOSED:
-            self._file.release_memory()
+            self._database_file.release_memory()
 
     # Choosing the next job
 
@@ -280,7 +285,7 @@ class Writer:
         elif self.open_transaction is not None:
             if not self.open_transaction.end_reason:
                 return False
-            self._run_on_write_connection((), self._file.engine.roll_back, self._on_rollback_ended)
+            self._run_on_write_connection((), self._database_file.engine.roll_back, self._on_rollback_ended)
         elif self._maintenance_queue:
             function, future = self._maintenance_queue.popleft()
             if not future.cancelled():
@@ -310,11 +315,11 @@ class Writer:
                         head.group_commit_wait_deadline - now, self._end_group_commit_wait, head
                     )
                 return False
-            kind = head.group_commit_kind
+            kind = head.group_commit_compatibility_key
             candidates = [
                 one
                 for one in islice(self._queue, limits.MAX_GROUP_COMMIT_QUERIES)
-                if one.group_commit_kind == kind
+                if one.group_commit_compatibility_key == kind
             ]
             group = [*takewhile(lambda one: one.may_join_group_commit and now < one.deadline, candidates)]
         if self._group_commit_wait_timer is not None:
@@ -323,7 +328,7 @@ class Writer:
         for job in group:
             self._queue.remove(job)
         if len(group) > 1 or head.requires_group_commit:
-            self._start_group(group)
+            self._start_group_commit(group)
         else:
             self._start_single_job(head, wal_refusal)
         return True
@@ -335,7 +340,7 @@ class Writer:
     # Running a job
 
     def _start_single_job(self, job: WriteJob, wal_refusal: Error | None) -> None:
-        file, deadline = self._file, job.deadline
+        file, deadline = self._database_file, job.deadline
         refusal = self._owner.write_rejection_error() or wal_refusal
         if (transaction := job.transaction) is not None:
             self.open_transaction = transaction
@@ -345,26 +350,28 @@ class Writer:
         def run() -> JobResult:
             # `abort_transaction` may have interrupted the engine before the statement began.
             if transaction is not None and transaction.end_reason:
-                return file.build_skipped_query_result(
+                return file.build_unexecuted_query_result(
                     TransactionLost(self._database_name, transaction.end_reason)
                 )
             return job.run(file, deadline - boottime(), refusal)
 
         is_short = self._allows_jobs_on_event_loop and job.may_run_on_event_loop(file)
-        inline = is_short and self._workers.may_block_loop and not self._chunk_handoff.would_block
+        inline = (
+            is_short and self._worker_threads.may_block_event_loop and not self._chunk_handoff.would_block
+        )
         self._run_on_write_connection(
             (job,), run, partial(self._on_job_ended, job, wal_refusal), inline=inline
         )
 
-    def _start_group(self, jobs: Sequence[WriteJob]) -> None:
-        group = self._running_group = jobs[0].create_group(
-            jobs, self._file, self._owner.write_rejection_error(), self._on_group_resource_ready
+    def _start_group_commit(self, jobs: Sequence[WriteJob]) -> None:
+        group = self._running_group_commit = jobs[0].create_group_commit(
+            jobs, self._database_file, self._owner.write_rejection_error(), self._on_group_resource_ready
         )
         if group is None:
             for job in jobs:
                 self._jobs_awaiting_group_resource.push(job)
         else:
-            self._run_on_write_connection(jobs, group.run, partial(self._on_group_ended, group))
+            self._run_on_write_connection(jobs, group.run, partial(self._on_group_commit_ended, group))
 
     def _on_group_resource_ready(self, error: Error | None) -> None:
         waiting = self._jobs_awaiting_group_resource.drain()
@@ -387,22 +394,22 @@ class Writer:
         def done(work: ThreadJob[_ResultT]) -> None:
             self._running_jobs = None
             self._chunk_handoff.flush()  # new log entries reach the core before the responses that wait for them
-            if not self._file.engine.in_transaction:
+            if not self._database_file.engine.in_transaction:
                 self.open_transaction = None
-            self._apply_event(
+            self._apply_state_transition(
                 WriterEvent.END_JOB if self.open_transaction is None else WriterEvent.END_JOB_IN_TRANSACTION
             )
             ended(work)
             self._start_queued_jobs()
 
-        self._apply_event(WriterEvent.START_JOB)
+        self._apply_state_transition(WriterEvent.START_JOB)
         self._running_jobs = jobs
         for job in jobs:
             job.apply_event(RequestEvent.START)
         if inline:
-            self._workers.run_on_event_loop(function, done)
+            self._worker_threads.run_on_event_loop(function, done)
         else:
-            self._workers.start_job(function, done, self._check_running_job, wait=True)
+            self._worker_threads.start_job(function, done, self._poll_running_job, wait=True)
 
     def _on_job_ended(self, job: WriteJob, wal_refusal: Error | None, work: ThreadJob[JobResult]) -> None:
         try:
@@ -415,8 +422,8 @@ class Writer:
         elif self._prepare_for_requeue(job):
             self._awaiting_checkpoint_queue.push(job)
 
-    def _on_group_ended(self, group: JobGroup, work: ThreadJob[None]) -> None:
-        self._running_group = None
+    def _on_group_commit_ended(self, group: GroupCommit, work: ThreadJob[None]) -> None:
+        self._running_group_commit = None
         group.close()
         try:
             work.result()
@@ -426,7 +433,7 @@ class Writer:
                 self._owner.fail_request(job, OutcomeUnknown(self._database_name, cause.summary))
             return
         if group.rollback_cause is not None:
-            self._stop_if_commit_unlogged(group.rollback_cause)
+            self._stop_if_commit_missing_from_log(group.rollback_cause)
         for job, result in group.finished_jobs:
             self._owner.on_write_finished(job, result)
         if len(group.finished_jobs) < len(group.jobs):
@@ -452,45 +459,45 @@ class Writer:
         try:
             work.result()
         except Exception as error:  # noqa: BLE001 - the connection may still hold uncommitted changes
-            self.has_unlogged_commit = True
+            self.has_commit_missing_from_log = True
             self.stop()
             self._owner.report_corruption(error)
 
     def _handle_job_error(self, error: Exception) -> Error:
-        self._stop_if_commit_unlogged(error)
+        self._stop_if_commit_missing_from_log(error)
         if not isinstance(error, Error):
             raise error
         return error
 
-    def _stop_if_commit_unlogged(self, error: Exception) -> None:
-        if self._file.has_unlogged_commit:
-            self.has_unlogged_commit = True
+    def _stop_if_commit_missing_from_log(self, error: Exception) -> None:
+        if self._database_file.has_commit_missing_from_log:
+            self.has_commit_missing_from_log = True
             self.stop()
             self._owner.report_corruption(error)
 
-    def _check_running_job(self) -> None:
+    def _poll_running_job(self) -> None:
         self._chunk_handoff.flush()  # a script or a large transaction produces log entries while it runs
-        if self._running_group is not None:
-            self._requeue_at_front(self._running_group.take_unstarted_jobs())
-        error = interrupt_overdue_statement(self._file.engine)
+        if self._running_group_commit is not None:
+            self._requeue_at_front(self._running_group_commit.take_unstarted_jobs())
+        error = interrupt_overdue_statement(self._database_file.engine)
         if error is None:
             return
         running = self._running_jobs or ()
         if len(running) > 1 and boottime() < max(one.deadline for one in running) + limits.STUCK_SECONDS:
             return  # a group is interrupted early, but its queries have their own timeouts
-        self._workers.mark_job_stuck()
+        self._worker_threads.mark_job_stuck()
         self._owner.on_statement_stuck(error)  # from here on no log entry leaves this process
         self.stop()
         reason = f"another query that was to commit together with this one failed: {error.summary}"
         for job in running:
             if job.query.mode is Mode.SCRIPT:  # its earlier statements have committed
                 self._owner.fail_request(job, OutcomeUnknown(self._database_name, error.summary))
-            elif len(running) == 1 or job.query is self._file.engine.running_query:
+            elif len(running) == 1 or job.query is self._database_file.engine.running_query:
                 self._owner.fail_request(job, error)
             else:
                 self._owner.fail_request(job, Unreachable("the primary", reason))
 
-    def _apply_event(self, event: WriterEvent) -> None:
+    def _apply_state_transition(self, event: WriterEvent) -> None:
         self.state = WRITER_TRANSITIONS[self.state, event]
 
     # Errors

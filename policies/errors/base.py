@@ -29,9 +29,9 @@ class Error(Exception):
     @property
     def summary(self) -> str:
         """What happened, without the outcome or advice. Use it to quote this error as the cause of another."""
-        return self._describe()
+        return self._format_summary()
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return super().__str__()
 
     def __str__(self) -> str:

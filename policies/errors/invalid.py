@@ -29,7 +29,7 @@ class StatementError(Invalid):
         super().__init__(message, code, offset)
         self.message, self.code, self.offset = message, code, offset
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         at = f" at offset {self.offset}" if self.offset >= 0 else ""
         return f"{self.message}{at} (SQLite error code {self.code})"
 
@@ -57,7 +57,7 @@ class NotAllowed(Invalid):
         super().__init__(what, instead)
         self.what, self.instead, self.advice = what, instead, instead
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.what} is not allowed"
 
 
@@ -75,7 +75,7 @@ class ParameterError(Invalid):
         self.message = message
         self._set_advice(advice)
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return self.message
 
 
@@ -98,7 +98,7 @@ class LimitExceeded(Invalid):
         self.what, self.size, self.limit, self.unit = what, size, limit, unit
         self._set_advice(advice)
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.what} is over the limit: {self.size:,} {self.unit} (limit: {self.limit:,})"
 
 
@@ -117,7 +117,7 @@ class Cancelled(Invalid):
         super().__init__(what)
         self.what = what
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.what} was cancelled"
 
 
@@ -139,7 +139,7 @@ class FunctionError(Invalid):
         self.function, self.reason, self.traceback = function, reason, traceback
         self._set_advice(advice)
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"the function {self.function} {self.reason}"
 
     def __str__(self) -> str:
@@ -162,7 +162,7 @@ class BookmarkError(Invalid):
         self.bookmark, self.reason = bookmark, reason
         self._set_advice(advice)
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"bookmark {self.bookmark!r} {self.reason}"
 
 
@@ -184,7 +184,7 @@ class ChangeCursorError(Invalid):
         self.cursor, self.reason = cursor, reason
         self._set_advice(advice)
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"the change feed cursor {self.cursor!r} {self.reason}"
 
 
@@ -210,7 +210,7 @@ class DatabaseNotFound(Invalid):
         else:
             self.advice = f"See `raylite list` for existing databases, or run `raylite create {name}`."
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         if self.other:
             return f"the database {self.name!r} was deleted, and a new database now has its name"
         return f"there is no database named {self.name!r}"
@@ -230,7 +230,7 @@ class QueryNotFound(Invalid):
         super().__init__(number)
         self.number = number
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"query {self.number} is not running"
 
 
@@ -248,7 +248,7 @@ class DatabaseExists(Invalid):
         super().__init__(name)
         self.name = name
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"a database named {self.name!r} already exists"
 
 
@@ -269,7 +269,7 @@ class ForeignDirectory(Invalid):
         super().__init__(directory, owner, asked)
         self.directory, self.owner, self.asked = directory, owner, asked
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.directory} belongs to {self.owner}, not to {self.asked}"
 
 
@@ -285,7 +285,7 @@ class InvalidName(Invalid):
         super().__init__(name, rule)
         self.name, self.rule = name, rule
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.name!r} is not a valid name: {self.rule}"
 
 
@@ -304,5 +304,5 @@ class UnsupportedVersion(Invalid):
         super().__init__(what, found, supported, advice)
         self.what, self.found, self.supported, self.advice = what, found, supported, advice
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.what} has {self.found}, but {self.supported}"

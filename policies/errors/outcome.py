@@ -22,7 +22,7 @@ class PartlyApplied(Error):
         super().__init__(kind, cause, kept)
         self.kind, self.cause, self.kept = kind, cause, kept
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.cause.removesuffix('.')}. {self.kept}"
 
 
@@ -45,7 +45,7 @@ class OutcomeUnknown(Error):
         super().__init__(database, reason)
         self.database, self.reason = database, reason
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.database}: {self.reason}"
 
 
@@ -82,7 +82,7 @@ class OutcomeNotKept(Error):
         super().__init__(kept)
         self.kept = kept
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"the response to a write was lost, and its rows are too large to resend (over {self.kept:,} bytes)"
 
 
@@ -103,5 +103,5 @@ class Corrupt(Error):
         self.what, self.where, self.reason = what, where, reason
         self._set_advice(advice)
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"corrupt data in {self.what} ({self.where}): {self.reason}"

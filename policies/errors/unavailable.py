@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raylite.policies.errors.base import Error
 
-_NOT_RUN_MESSAGE = "The query was not run."
+_QUERY_NOT_RUN_MESSAGE = "The query was not run."
 
 
 class Unavailable(Error):
@@ -22,14 +22,14 @@ class NoQuorum(Unavailable):
         needed: The quorum size.
     """
 
-    outcome = _NOT_RUN_MESSAGE
+    outcome = _QUERY_NOT_RUN_MESSAGE
     advice = "Run `raylite status` to find the missing followers, and try again when they are back."
 
     def __init__(self, database: str, answering: int, needed: int) -> None:
         super().__init__(database, answering, needed)
         self.database, self.answering, self.needed = database, answering, needed
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         if self.answering >= self.needed:
             return f"database {self.database!r} has no quorum: fewer than {self.needed} followers responded in time"
         return (
@@ -46,14 +46,14 @@ class NotPrimary(Unavailable):
         epoch: The epoch of the actor that received the request.
     """
 
-    outcome = _NOT_RUN_MESSAGE
+    outcome = _QUERY_NOT_RUN_MESSAGE
     advice = "Try again after the failover."
 
     def __init__(self, database: str, epoch: int) -> None:
         super().__init__(database, epoch)
         self.database, self.epoch = database, epoch
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"the contacted actor (epoch {self.epoch}) is not the current primary of database {self.database!r}"
 
 
@@ -73,7 +73,7 @@ class Unreachable(Unavailable):
         self.what, self.reason = what, reason
         self._set_advice(advice)
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.what}: {self.reason}"
 
 
@@ -92,7 +92,7 @@ class DrainIncomplete(Unavailable):
         super().__init__(node, reason)
         self.node, self.reason = node, reason
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"node {self.node} is not drained: {self.reason}"
 
 
@@ -115,7 +115,7 @@ class KeyForgotten(Unavailable):
         super().__init__(database)
         self.database = database
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.database}: the primary can no longer check whether this write duplicates an earlier attempt"
 
 
@@ -136,7 +136,7 @@ class Overloaded(Unavailable):
         self.what, self.limit = what, limit
         self._set_advice(advice)
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return self.what
 
 
@@ -155,7 +155,7 @@ class Interrupted(Unavailable):
         self.what = what
         self._set_advice(advice)
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.what} was interrupted"
 
 
@@ -174,7 +174,7 @@ class TransactionLost(Unavailable):
         super().__init__(database, reason)
         self.database, self.reason = database, reason
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"the transaction on database {self.database!r} was rolled back: {self.reason}"
 
 
@@ -193,7 +193,7 @@ class CursorLost(Unavailable):
         super().__init__(database, reason)
         self.database, self.reason = database, reason
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"a cursor on database {self.database!r} was lost: {self.reason}"
 
 
@@ -213,7 +213,7 @@ class StorageFull(Unavailable):
         super().__init__(what, message)
         self.what, self.message = what, message
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"{self.what}: {self.message}"
 
 
@@ -232,5 +232,5 @@ class Unauthorized(Unavailable):
         super().__init__(what)
         self.what = what
 
-    def _describe(self) -> str:
+    def _format_summary(self) -> str:
         return f"authentication with {self.what} failed: the cluster tokens do not match"

@@ -15,14 +15,14 @@ from raylite.policies.query import Failure, Query, Rows, StatementMeta
 
 PYTHON_VERSION: Final = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
 """This interpreter's name and minor version. Only the same version can run the bytecode of a pickled function."""
-FUNCTION_PROCESS_ENV_VAR: Final = "RAYLITE_FUNCTION_PROCESS"
+IS_USER_FUNCTION_PROCESS_ENV_VAR: Final = "RAYLITE_FUNCTION_PROCESS"
 """The environment variable that marks a child process which runs users' functions for `Database.call`."""
-CONNECT_IN_FUNCTION_ERROR_ARGS: Final = (
+NESTED_CONNECTION_ERROR_ARGS: Final = (
     "using a raylite connection inside a function that `call` runs",
     "Use the function's `tx` argument. The function holds the database's writer, so it would wait for itself.",
 )
 """The message and advice of the `NotAllowed` error for a function that opens its own raylite connection."""
-_CALL_LABEL_PREFIX: Final = "CALL "
+_CALL_PLACEHOLDER_SQL_PREFIX: Final = "CALL "
 
 
 class Call(Query, frozen=True):
@@ -47,12 +47,12 @@ class Call(Query, frozen=True):
     @property
     def function_name(self) -> str:
         """The name of the Python function that this request runs."""
-        return self.statements[0].sql.removeprefix(_CALL_LABEL_PREFIX)
+        return self.statements[0].sql.removeprefix(_CALL_PLACEHOLDER_SQL_PREFIX)
 
 
-def call_label_sql(function: str) -> str:
+def placeholder_sql_for_function_call(function: str) -> str:
     """Return the placeholder SQL, `CALL name`, that stands for a `Database.call` request in statistics and traces."""
-    return _CALL_LABEL_PREFIX + function
+    return _CALL_PLACEHOLDER_SQL_PREFIX + function
 
 
 class CallOutput(msgspec.Struct, frozen=True, array_like=True):

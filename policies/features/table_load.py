@@ -20,7 +20,7 @@ STAGING_TABLE_COLUMNS_SQL: Final = (
     "(attempt TEXT NOT NULL, number INTEGER NOT NULL, written_at INTEGER NOT NULL DEFAULT (unixepoch()), "
     "chunk BLOB, PRIMARY KEY (attempt, number))"
 )
-STAGING_COMMITTED_MARKER: Final = "committed"
+STAGED_ROWS_LOADED_MARKER: Final = "committed"
 """The `attempt` value which marks that the rows in a Ray Data staging table were loaded into the target table."""
 
 

@@ -16,7 +16,7 @@ import msgspec
 from raylite.policies.cursor import CursorBatch, CursorRequest
 from raylite.policies.query import Rows
 
-UNNAMED_FILE_LABEL: Final = "the SQL file"
+UNNAMED_IMPORT_FILE_DISPLAY_NAME: Final = "the SQL file"
 """The label that error messages use for an imported file that has no name."""
 
 
@@ -82,7 +82,7 @@ class RunImport(_Message, frozen=True):
     transfer_id: str
     file_digest: str
     seconds: float
-    name: str = UNNAMED_FILE_LABEL
+    name: str = UNNAMED_IMPORT_FILE_DISPLAY_NAME
     returns_statement_results: bool = False
 
 

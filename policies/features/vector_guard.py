@@ -13,16 +13,16 @@ from typing import Final
 
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features.vectors import (
-    CREATE_REQUESTS_TABLE_SQL,
-    INDEX_REQUESTS_TABLE,
-    VECTOR_OBJECT_PREFIX,
+    INDEX_DDL_REQUESTS_SCHEMA_SQL,
+    INDEX_DDL_REQUESTS_TABLE,
+    VECTOR_SCHEMA_OBJECT_PREFIX,
     is_vector_index_object,
 )
 from raylite.policies.sql.tokens import TokenKind, first_word, tokens, unquote_token
 
 USE_VECTOR_API_ADVICE: Final = "Use `create_vector_index`, `drop_vector_index` and `vector_search` instead."
-_VEC1_TABLE_NAME_PATTERN: Final = re.compile(rf"{VECTOR_OBJECT_PREFIX}\d+")
-_ROW_STATEMENT_KEYWORDS: Final = frozenset(
+_VEC1_TABLE_NAME_PATTERN: Final = re.compile(rf"{VECTOR_SCHEMA_OBJECT_PREFIX}\d+")
+_SELECT_AND_DML_KEYWORDS: Final = frozenset(
     {"SELECT", "INSERT", "REPLACE", "UPDATE", "DELETE", "WITH", "VALUES"}
 )
 _MAX_NAME_CHARACTERS_IN_ERROR: Final = 80
@@ -34,12 +34,12 @@ def check_vector_object_access(sql: str, *, readonly: bool) -> None:
     This covers all of the index's schema objects. A query of its vec1 virtual table is rejected too.
     """
     word = first_word(sql)
-    if (readonly and word == "PRAGMA") or creates_index_requests_table(sql):
+    if (readonly and word == "PRAGMA") or creates_index_ddl_requests_table(sql):
         return
     for name in vector_object_names_in(sql):
         if readonly and not _VEC1_TABLE_NAME_PATTERN.fullmatch(name):
             continue
-        if word != "INSERT" or name != INDEX_REQUESTS_TABLE:
+        if word != "INSERT" or name != INDEX_DDL_REQUESTS_TABLE:
             raise _reserved_name_error(name)
 
 
@@ -54,7 +54,7 @@ def vector_object_names_in(sql: str) -> Iterator[str]:
 
     SQLite accepts a string as a name. A string is certainly a value after `=`, and in a list that precedes any FROM.
     """
-    has_values = first_word(sql) in _ROW_STATEMENT_KEYWORDS
+    has_values = first_word(sql) in _SELECT_AND_DML_KEYWORDS
     previous, has_from = "", False
     for token in tokens(sql):
         is_value = has_values and (previous == "=" or (previous in ("(", ",") and not has_from))
@@ -65,13 +65,16 @@ def vector_object_names_in(sql: str) -> Iterator[str]:
         previous, has_from = token.text, has_from or token.text.upper() == "FROM"
 
 
-def creates_index_requests_table(sql: str) -> bool:
+def creates_index_ddl_requests_table(sql: str) -> bool:
     """Return whether the SQL creates raylite's internal table of requests to create or drop vector indexes.
 
     It matches the statement both as raylite writes it and as SQLite stores it in the schema.
     """
     text = sql.strip().removesuffix(";")
-    return text in (CREATE_REQUESTS_TABLE_SQL, CREATE_REQUESTS_TABLE_SQL.replace(" IF NOT EXISTS", ""))
+    return text in (
+        INDEX_DDL_REQUESTS_SCHEMA_SQL,
+        INDEX_DDL_REQUESTS_SCHEMA_SQL.replace(" IF NOT EXISTS", ""),
+    )
 
 
 def _reserved_name_error(name: str) -> NotAllowed:

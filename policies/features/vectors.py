@@ -8,13 +8,13 @@ import msgspec
 
 from raylite.policies import limits
 
-VECTOR_OBJECT_PREFIX: Final = "_raylite_vector_"
+VECTOR_SCHEMA_OBJECT_PREFIX: Final = "_raylite_vector_"
 """The name prefix of every table, index and trigger that belongs to a vector index."""
-EXCLUDE_VECTOR_OBJECTS_SQL: Final = f"name NOT GLOB '{VECTOR_OBJECT_PREFIX}*'"
+EXCLUDE_VECTOR_OBJECTS_SQL: Final = f"name NOT GLOB '{VECTOR_SCHEMA_OBJECT_PREFIX}*'"
 """An SQL condition that leaves the tables, indexes and triggers of vector indexes out of a listing of the schema."""
-INDEX_REQUESTS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}requests"
-CREATE_REQUESTS_TABLE_SQL: Final = (
-    f"CREATE TABLE IF NOT EXISTS {INDEX_REQUESTS_TABLE} (table_name TEXT "
+INDEX_DDL_REQUESTS_TABLE: Final = f"{VECTOR_SCHEMA_OBJECT_PREFIX}requests"
+INDEX_DDL_REQUESTS_SCHEMA_SQL: Final = (
+    f"CREATE TABLE IF NOT EXISTS {INDEX_DDL_REQUESTS_TABLE} (table_name TEXT "
     "COLLATE NOCASE, column_name TEXT COLLATE NOCASE, "
     "metric TEXT, dimensions INTEGER, trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, "
     "model BLOB, PRIMARY KEY (table_name, column_name))"
@@ -28,9 +28,9 @@ DISTANCE_FUNCTIONS: Final = {"cosine": "vec1_cos_distance", "l2": "vec1_l2_dista
 VECTOR_ELEMENT_BYTES: Final = 4
 MAX_SQUARED_NORM: Final = 1e30
 """The largest squared length of an indexed vector. It keeps all distances finite in 32-bit arithmetic."""
-TUNED_NEIGHBOUR_COUNT: Final = 10
+TOP_K_FOR_INDEX_TUNING: Final = 10
 """The number of nearest neighbours that a vector index is tuned to find. A search for fewer does the same work."""
-MIN_OVERSAMPLING: Final = 10
+MIN_RERANK_CANDIDATES_PER_RESULT: Final = 10
 """The minimum number of candidates that a vector index returns for reranking, for each row that a search asks for."""
 _RETRAINING_GROWTH_FACTOR: Final = 4
 
@@ -57,7 +57,7 @@ class VectorIndexRequest(msgspec.Struct, frozen=True):
     recall: float = 1.0
     model: bytes | None = None
 
-    def without_model(self) -> VectorIndexRequest:
+    def as_untrained_request(self) -> VectorIndexRequest:
         """Return a request for an untrained vector index on the same column, with no model or search settings."""
         return VectorIndexRequest(self.table, self.column, self.metric, self.dimensions)
 
@@ -99,7 +99,7 @@ def needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:
 
 def is_vector_index_object(name: str) -> bool:
     """Return whether a table, index or trigger of this name belongs to a vector index."""
-    return name[: len(VECTOR_OBJECT_PREFIX)].lower() == VECTOR_OBJECT_PREFIX
+    return name[: len(VECTOR_SCHEMA_OBJECT_PREFIX)].lower() == VECTOR_SCHEMA_OBJECT_PREFIX
 
 
 def squared_norm_sql(value: str, dimensions: int) -> str:

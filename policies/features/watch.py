@@ -10,10 +10,10 @@ import msgspec
 
 from raylite.policies.query import Rows
 
-DIGEST_BYTES: Final = 16
+QUERY_RESULTS_DIGEST_BYTES: Final = 16
 
 
 def results_digest(results: Sequence[Rows]) -> bytes:
     """Return a hash of a query's column names and rows. It distinguishes 1 from 1.0, and ignores the statistics."""
     encoded = msgspec.msgpack.encode([(one.columns, one.rows) for one in results])
-    return blake2b(encoded, digest_size=DIGEST_BYTES).digest()
+    return blake2b(encoded, digest_size=QUERY_RESULTS_DIGEST_BYTES).digest()

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 import msgspec
 
 from raylite.policies.errors import InvalidName
-from raylite.policies.placement.storage_nodes import nodes_for_starting_actors
+from raylite.policies.placement.storage_nodes import nodes_for_non_follower_actors
 from raylite.policies.system import Node, NodeSuitability
 
 
@@ -50,5 +50,5 @@ def has_usable_node_after_drain(
     """
     staying = [node for node in nodes if node.id not in leaving]
     labelled = any(node.storage_label for node in nodes)
-    serving = nodes_for_starting_actors(staying, held, labelled=labelled)
+    serving = nodes_for_non_follower_actors(staying, held, labelled=labelled)
     return any(node.suitability < NodeSuitability.EXCLUDED for node in serving)

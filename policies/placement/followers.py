@@ -14,22 +14,26 @@ from raylite.policies.regions import BUILT_IN_REGIONS, Regions
 from raylite.policies.system import FollowerLocation, Node, NodeSuitability, follower_name
 
 
-def node_of(site: FollowerLocation) -> tuple[str, ...]:
+def node_failure_domain(site: FollowerLocation) -> tuple[str, ...]:
     """Return a follower's node, which is the smallest failure domain."""
     return (site.node,)
 
 
-def zone_of(site: FollowerLocation) -> tuple[str, ...]:
+def zone_failure_domain(site: FollowerLocation) -> tuple[str, ...]:
     """Return a follower's zone as a failure domain. It includes the region, because zone names can repeat."""
     return (site.region, site.zone)
 
 
-def region_of(site: FollowerLocation) -> tuple[str, ...]:
+def region_failure_domain(site: FollowerLocation) -> tuple[str, ...]:
     """Return a follower's region, which is the largest failure domain."""
     return (site.region,)
 
 
-FAILURE_DOMAINS: tuple[Callable[[FollowerLocation], tuple[str, ...]], ...] = (node_of, zone_of, region_of)
+FAILURE_DOMAIN_KEY_FUNCTIONS: tuple[Callable[[FollowerLocation], tuple[str, ...]], ...] = (
+    node_failure_domain,
+    zone_failure_domain,
+    region_failure_domain,
+)
 """The functions that give a follower's node, zone and region. The domain that fails most often comes first."""
 
 
@@ -69,7 +73,7 @@ def choose_followers(
     """
     left, chosen = list(sites), list(beside)
     while left and len(chosen) < count + len(beside):
-        used = [Counter(map(domain, chosen)) for domain in FAILURE_DOMAINS]
+        used = [Counter(map(domain, chosen)) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS]
         best = min(left, key=lambda site: _follower_choice_sort_key(site, used, database_id, near, regions))
         left.remove(best)
         chosen.append(best)
@@ -93,12 +97,12 @@ def followers_sharing_nodes(
     if len(stay) < len(members):
         return ()
     while len({site.node for site in stay}) < len(stay):
-        used = Counter(map(node_of, stay))
-        fullest = max(stay, key=lambda site: (used[node_of(site)], site.follower))
+        used = Counter(map(node_failure_domain, stay))
+        fullest = max(stay, key=lambda site: (used[node_failure_domain(site)], site.follower))
         stay.remove(fullest)
         chosen = choose_followers(database_id, left, near, regions, 1, stay)
         newcomers = [site for site in left if site.follower in chosen]
-        if not newcomers or used[node_of(newcomers[0])] + 2 > used[node_of(fullest)]:
+        if not newcomers or used[node_failure_domain(newcomers[0])] + 2 > used[node_failure_domain(fullest)]:
             break
         found.append(fullest.follower)
         left.remove(newcomers[0])
@@ -106,7 +110,7 @@ def followers_sharing_nodes(
     return tuple(found)
 
 
-def place_followers(
+def assign_follower_actors_to_nodes(
     nodes: Sequence[Node], homes: Mapping[int, str], first_new: int, least: int = FOLLOWERS
 ) -> tuple[FollowerLocation, ...]:
     """Return where the follower actors run: existing ones on their nodes, and a new one on each node without any.
@@ -125,7 +129,7 @@ def place_followers(
     by_id = {node.id: node for node in nodes}
     sites = [_build_follower_location(number, by_id[home]) for number, home in sorted(homes.items())]
     for number in count(first_new):
-        used = [Counter(map(domain, sites)) for domain in FAILURE_DOMAINS]
+        used = [Counter(map(domain, sites)) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS]
         node = min(nodes, key=lambda one: _node_choice_sort_key(one, used))
         alone = not used[0][(node.id,)] and len(sites) < FOLLOWER_NODES
         if not alone and len(sites) >= least:
@@ -134,9 +138,9 @@ def place_followers(
     return tuple(sites)
 
 
-def tolerated_domain_losses(
+def tolerated_failure_domain_losses(
     sites: Sequence[FollowerLocation],
-    domain: Callable[[FollowerLocation], tuple[str, ...]] = node_of,
+    domain: Callable[[FollowerLocation], tuple[str, ...]] = node_failure_domain,
     members: int | None = None,
 ) -> int:
     """Return how many nodes, zones or regions, as selected by `domain`, a database can lose and still have a quorum.
@@ -157,7 +161,7 @@ def tolerated_node_losses(sites: Sequence[FollowerLocation], members: int | None
 
     `sites` has the locations of its followers. If some are already lost, pass the full count as `members`.
     """
-    return tolerated_domain_losses(sites, node_of, members)
+    return tolerated_failure_domain_losses(sites, node_failure_domain, members)
 
 
 def _follower_choice_sort_key(
@@ -186,7 +190,7 @@ def _followers_per_failure_domain(
 ) -> tuple[int, int, int]:
     """Return how many of the followers chosen so far are on the same node, zone and region as the candidate `site`."""
     nodes, zones, in_region = (
-        counts[domain(site)] for counts, domain in zip(used, FAILURE_DOMAINS, strict=True)
+        counts[domain(site)] for counts, domain in zip(used, FAILURE_DOMAIN_KEY_FUNCTIONS, strict=True)
     )
     return nodes, zones, in_region
 

@@ -11,12 +11,12 @@ import msgspec
 from raylite.policies.config import Config
 from raylite.policies.hosting import PlacementMode
 
-GUESTS_BEFORE_NEW_HOST: Final = 64
+GUESTS_PER_HOST_BEFORE_SCALE_OUT: Final = 64
 """Number of primaries and replicas that every shared host of a region must run before another host starts.
 
 A smaller number would not be worth another process.
 """
-_GUEST_SLOTS_PER_RESERVED_SLOT: Final = 8
+_HOST_HEADROOM_DIVISOR: Final = 8
 """A shared host keeps its capacity divided by this number free, so a waking database rarely waits for an eviction."""
 
 
@@ -56,7 +56,7 @@ def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
     return best.name if best else ""
 
 
-def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
+def choose_host_for_waking_database(hosts: Sequence[HostLoad], node: str) -> str:
     """Return the name of the host actor for a database that wakes from hibernation, or "" if all are full.
 
     The choice is that of `choose_host`, except that host actors with much more load than the least loaded
@@ -68,27 +68,27 @@ def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
         [
             host
             for host in with_free_slot
-            if host.guest_count <= fewest + _reserved_guest_slots(host.max_guests)
+            if host.guest_count <= fewest + _host_slots_to_keep_free(host.max_guests)
         ],
         node,
     )
 
 
-def needs_another_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
+def needs_another_host_actor(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
     """Return whether a region should start another host actor to place a primary or replica.
 
     For a replica, every host actor must be full. For a primary, each must be half full or run at least
-    `GUESTS_BEFORE_NEW_HOST` primaries and replicas.
+    `GUESTS_PER_HOST_BEFORE_SCALE_OUT` primaries and replicas.
     """
     if not for_primary:
         return all(host.guest_count >= host.max_guests > 0 for host in hosts)
     return all(
-        host.max_guests and host.guest_count >= min(GUESTS_BEFORE_NEW_HOST, host.max_guests // 2)
+        host.max_guests and host.guest_count >= min(GUESTS_PER_HOST_BEFORE_SCALE_OUT, host.max_guests // 2)
         for host in hosts
     )
 
 
-def choose_node_for_host(
+def choose_node_for_host_actor(
     hosts: Sequence[HostLoad], nodes: Sequence[str], hosts_per_node: int, head: str = ""
 ) -> str | None:
     """Return the node for a region's next host actor, "" for any node, or None if no more may start there.
@@ -106,8 +106,8 @@ def choose_node_for_host(
 
 def guest_count_to_evict(guest_count: int, max_guests: int) -> int:
     """Return how many primaries and replicas a host actor must close to keep room for waking databases."""
-    return max(0, guest_count - max_guests + _reserved_guest_slots(max_guests))
+    return max(0, guest_count - max_guests + _host_slots_to_keep_free(max_guests))
 
 
-def _reserved_guest_slots(max_guests: int) -> int:
-    return max(1, max_guests // _GUEST_SLOTS_PER_RESERVED_SLOT)
+def _host_slots_to_keep_free(max_guests: int) -> int:
+    return max(1, max_guests // _HOST_HEADROOM_DIVISOR)

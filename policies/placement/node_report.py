@@ -8,7 +8,11 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from raylite.policies.limits import FOLLOWERS
-from raylite.policies.placement.storage_nodes import ALL_USEFUL_NODES, nodes_for_new_followers, usable_nodes
+from raylite.policies.placement.storage_nodes import (
+    MAX_FOLLOWER_SPREAD_REQUEST,
+    nodes_eligible_for_followers,
+    nodes_for_new_followers,
+)
 from raylite.policies.system import STORAGE_NODE_LABEL, Node, NodeSuitability, StorageNodeGoal
 
 
@@ -67,7 +71,7 @@ def describe_nodes(
         can_grow: False with virtual regions, which keep a system on one node.
     """
     held = [node for node in nodes if actors.get(node.id) or (node.id in storage and not node.draining)]
-    usable = {node.id for node in usable_nodes(nodes, labelled=goal.labelled)}
+    usable = {node.id for node in nodes_eligible_for_followers(nodes, labelled=goal.labelled)}
     chosen = Counter(node.region for node in held if node.id in storage and node.id in usable)
     described: list[HeldNode] = []
     for node in held:
@@ -80,7 +84,7 @@ def describe_nodes(
             reason = _reason_for_using_node(node, chosen) if node.id in usable else "journal"
         warning = _node_warning(node, reason)
         described.append(HeldNode(node.id, node.address, node.region, node.head, reason, names, warning))
-    hints = _node_choice_hints(nodes, storage, goal, chosen) if can_grow else ()
+    hints = _node_usage_advice(nodes, storage, goal, chosen) if can_grow else ()
     return NodeReport(tuple(described), len(nodes) - len(held), hints)
 
 
@@ -113,10 +117,10 @@ def _node_warning(node: Node, reason: str) -> str:
     return found if reason == "label" else f"{found} {drain}"
 
 
-def _node_choice_hints(
+def _node_usage_advice(
     nodes: Sequence[Node], storage: Collection[str], goal: StorageNodeGoal, chosen: Counter[str]
 ) -> tuple[str, ...]:
-    if more := nodes_for_new_followers(nodes, storage, goal, ALL_USEFUL_NODES):
+    if more := nodes_for_new_followers(nodes, storage, goal, MAX_FOLLOWER_SPREAD_REQUEST):
         return (
             f"raylite could use {_format_node_count(len(more))} more for fault "
             "tolerance or regions. Run `raylite rebalance` to "

@@ -9,18 +9,18 @@ import msgspec
 
 from raylite.policies.system import database_of_actor
 
-BUSY_QUERIES_PER_SECOND: Final = 20.0
+BUSY_THRESHOLD_QUERIES_PER_SECOND: Final = 20.0
 """The query rate from which a hosted database counts as busy. Below it, a dedicated process gains nothing."""
 BUSY_SECONDS_BEFORE_PROMOTION: Final = 30.0
 """Time that a database must stay busy before it moves from a shared host to its own actors.
 
 A burst does not justify starting processes.
 """
-MAX_BUSY_GAP_SECONDS: Final = 5.0
+QUIET_SECONDS_TO_END_BUSY_PERIOD: Final = 5.0
 """The longest drop in load that does not end a database's busy period."""
-MIN_SECONDS_BETWEEN_MOVES: Final = 300.0
+DATABASE_MOVE_COOLDOWN_SECONDS: Final = 300.0
 """Minimum time before a change in load moves a database between a shared host and its own actors again."""
-MIN_LOAD_RATIO_FOR_DEMOTION: Final = 4.0
+LOAD_RATIO_TO_TAKE_DEDICATED_SLOT: Final = 4.0
 """How many times busier a database in a shared host must be than a database with its own actors to replace it."""
 
 
@@ -30,7 +30,7 @@ class _BusyPeriod(msgspec.Struct):
     queries_per_second: float
 
 
-class BusyDatabases:
+class BusyDatabaseTracker:
     """Tracks which databases in shared host actors stay busy, and so may deserve their own Ray actors.
 
     Its memory use is bounded, because each host actor reports only its busiest primaries and replicas.
@@ -47,17 +47,17 @@ class BusyDatabases:
         self._busy_periods = {
             name: one
             for name, one in self._busy_periods.items()
-            if now - one.last_busy_at <= MAX_BUSY_GAP_SECONDS
+            if now - one.last_busy_at <= QUIET_SECONDS_TO_END_BUSY_PERIOD
         }
         for actor, rate in busy:
-            if rate >= BUSY_QUERIES_PER_SECOND:
+            if rate >= BUSY_THRESHOLD_QUERIES_PER_SECOND:
                 period = self._busy_periods.setdefault(database_of_actor(actor), _BusyPeriod(now, now, rate))
                 period.last_busy_at, period.queries_per_second = (
                     now,
                     0.9 * period.queries_per_second + 0.1 * rate,
                 )
 
-    def promotion_candidates(self, now: float) -> list[tuple[str, float]]:
+    def candidates_for_dedicated_actors(self, now: float) -> list[tuple[str, float]]:
         """Return the databases that have been busy long enough to get their own actors, busiest first.
 
         Each comes with its smoothed number of queries per second.
@@ -66,16 +66,16 @@ class BusyDatabases:
             (name, one.queries_per_second)
             for name, one in self._busy_periods.items()
             if one.last_busy_at - one.started_at >= BUSY_SECONDS_BEFORE_PROMOTION
-            and now - one.last_busy_at <= MAX_BUSY_GAP_SECONDS
+            and now - one.last_busy_at <= QUIET_SECONDS_TO_END_BUSY_PERIOD
         ]
         return sorted(found, key=lambda one: (-one[1], one[0]))
 
 
-def database_to_demote(rates: Mapping[str, float], candidate_rate: float) -> str:
+def database_to_move_to_shared_host(rates: Mapping[str, float], candidate_rate: float) -> str:
     """Return the database that should give up its own Ray actors to a busier one, and move to host actors.
 
     The busier database has `candidate_rate` queries per second. The result is "" if no database in `rates`
     is quiet enough in comparison.
     """
     name = min(rates, key=lambda one: (rates[one], one), default="")
-    return name if name and rates[name] * MIN_LOAD_RATIO_FOR_DEMOTION <= candidate_rate else ""
+    return name if name and rates[name] * LOAD_RATIO_TO_TAKE_DEDICATED_SLOT <= candidate_rate else ""

@@ -14,9 +14,9 @@ import msgspec
 
 from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.policies.quorum import majority
-from raylite.policies.system import NO_REGION, Node, NodeSuitability, StorageNodeGoal
+from raylite.policies.system import REGION_OF_UNLABELLED_NODES, Node, NodeSuitability, StorageNodeGoal
 
-_MAX_STANDBY_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
+_MAX_SPARE_FOLLOWER_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
 """The number of extra nodes that raylite may start followers on, to replace followers that fail on live nodes."""
 
 
@@ -34,8 +34,8 @@ class ExtraFollowerNodeRequest(msgspec.Struct, frozen=True):
     wanted_regions: tuple[str, ...] = ()
 
 
-NO_EXTRA_NODES: Final = ExtraFollowerNodeRequest()
-ALL_USEFUL_NODES: Final = ExtraFollowerNodeRequest(wants_all_useful_nodes=True)
+NO_EXTRA_FOLLOWER_NODES: Final = ExtraFollowerNodeRequest()
+MAX_FOLLOWER_SPREAD_REQUEST: Final = ExtraFollowerNodeRequest(wants_all_useful_nodes=True)
 DEFAULT_STORAGE_NODE_GOAL: Final = StorageNodeGoal()
 
 
@@ -50,15 +50,15 @@ class JournalScanScope(msgspec.Struct, frozen=True):
         skipped_node_ids: The ids of nodes that failed recently. They are not scanned and get no follower.
     """
 
-    extra_nodes: ExtraFollowerNodeRequest = NO_EXTRA_NODES
+    extra_nodes: ExtraFollowerNodeRequest = NO_EXTRA_FOLLOWER_NODES
     new_node_ids: tuple[str, ...] = ()
     skipped_node_ids: tuple[str, ...] = ()
 
 
-SCAN_FOLLOWER_NODES_ONLY: Final = JournalScanScope()
+DEFAULT_JOURNAL_SCAN_SCOPE: Final = JournalScanScope()
 
 
-def usable_nodes(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]:
+def nodes_eligible_for_followers(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]:
     """Return the live Ray nodes on which raylite may start followers.
 
     If any node has the storage label `true`, or `labelled` is set, these are the labelled nodes. Otherwise they are the
@@ -74,7 +74,7 @@ def nodes_for_new_followers(
     nodes: Sequence[Node],
     held: Collection[str],
     goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL,
-    growth: ExtraFollowerNodeRequest = NO_EXTRA_NODES,
+    growth: ExtraFollowerNodeRequest = NO_EXTRA_FOLLOWER_NODES,
     unavailable: Collection[str] = (),
 ) -> list[Node]:
     """Return the Ray nodes without a follower on which raylite should start a follower now.
@@ -91,12 +91,12 @@ def nodes_for_new_followers(
         unavailable: The ids of nodes whose disks cannot be used.
     """
     kept = _usable_follower_nodes(nodes, held)
-    usable = usable_nodes(nodes, labelled=goal.labelled)
+    usable = nodes_eligible_for_followers(nodes, labelled=goal.labelled)
     free = [node for node in usable if node.id not in held and node.id not in unavailable]
     wanted = max(
         goal.count,
         FOLLOWERS if growth.wants_all_useful_nodes else 0,
-        min(growth.wanted_node_count, _needed_node_count(kept) + _MAX_STANDBY_NODES),
+        min(growth.wanted_node_count, _needed_follower_node_count(kept) + _MAX_SPARE_FOLLOWER_NODES),
     )
     taken: list[Node] = []
     while len(kept) + len(taken) < FOLLOWER_NODES:
@@ -107,7 +107,7 @@ def nodes_for_new_followers(
             for node in free
             if node.storage_label
             or len(have) < wanted
-            or (node.region not in covered and _adds_wanted_region(node, growth))
+            or (node.region not in covered and _is_node_wanted_for_its_region(node, growth))
         ]
         if not needed:
             break
@@ -124,11 +124,11 @@ def updated_storage_node_goal(
     The number never shrinks, so raylite replaces a node that it has lost.
     """
     kept = _usable_follower_nodes(nodes, held)
-    count = max(goal.count, min(len(kept), _needed_node_count(kept)))
+    count = max(goal.count, min(len(kept), _needed_follower_node_count(kept)))
     return StorageNodeGoal(count, goal.labelled or any(node.storage_label for node in nodes))
 
 
-def nodes_for_starting_actors(
+def nodes_for_non_follower_actors(
     nodes: Sequence[Node], held: Collection[str], *, labelled: bool = False
 ) -> list[Node]:
     """Return the nodes on which actors other than followers may start.
@@ -144,12 +144,12 @@ def nodes_for_starting_actors(
         for region in regions
         for node in _most_suitable_nodes([one for one in kept if one.region == region])
     ]
-    if not serving and (usable := usable_nodes(nodes, labelled=labelled)):
+    if not serving and (usable := nodes_eligible_for_followers(nodes, labelled=labelled)):
         return [_best_node_to_add(usable, ())]
     return serving or _most_suitable_nodes([node for node in nodes if node.id in held])
 
 
-def ranked_node_groups(
+def node_preference_tiers(
     serving: Sequence[Node],
     region: str = "",
     avoid: str = "",
@@ -162,7 +162,7 @@ def ranked_node_groups(
     Each group includes the nodes of the earlier groups.
 
     Args:
-        serving: The result of `nodes_for_starting_actors`.
+        serving: The result of `nodes_for_non_follower_actors`.
         region: The preferred region, or "".
         avoid: A node to avoid if the region has another.
         strictly: Whether to prefer another region to the node `avoid`.
@@ -185,14 +185,16 @@ def _most_suitable_nodes(nodes: Sequence[Node]) -> list[Node]:
     return [node for node in nodes if node.suitability is best]
 
 
-def _needed_node_count(nodes: Iterable[Node]) -> int:
+def _needed_follower_node_count(nodes: Iterable[Node]) -> int:
     return max(FOLLOWERS, len({node.region for node in nodes}))
 
 
-def _adds_wanted_region(node: Node, growth: ExtraFollowerNodeRequest) -> bool:
+def _is_node_wanted_for_its_region(node: Node, growth: ExtraFollowerNodeRequest) -> bool:
     if node.region in growth.wanted_regions:
         return True
-    return node.region != NO_REGION and (growth.wants_all_useful_nodes or not node.autoscaled)
+    return node.region != REGION_OF_UNLABELLED_NODES and (
+        growth.wants_all_useful_nodes or not node.autoscaled
+    )
 
 
 def _best_node_to_add(candidates: Sequence[Node], have: Sequence[Node]) -> Node:

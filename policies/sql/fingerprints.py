@@ -8,7 +8,7 @@ from typing import Final
 from raylite.policies import limits
 from raylite.policies.sql.tokens import TokenKind, first_word, tokens_of_kinds
 
-_DATA_STATEMENT_KEYWORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
+_SELECT_AND_DML_KEYWORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
 
 
 def without_literals(sql: str) -> str:
@@ -31,4 +31,4 @@ def fingerprint(sql: str) -> str:
 
 @lru_cache(limits.SQL_CACHE_ENTRIES // 4)
 def _cached_fingerprint(sql: str) -> str:
-    return without_literals(sql) if first_word(sql) in _DATA_STATEMENT_KEYWORDS else sql
+    return without_literals(sql) if first_word(sql) in _SELECT_AND_DML_KEYWORDS else sql

@@ -16,7 +16,7 @@ from raylite.policies.query import Mode, Query, Rows, Statement
 from raylite.policies.sql.fingerprints import fingerprint
 from raylite.policies.sql.tokens import statement_keyword
 
-_MODES_THAT_MAY_ONLY_READ: Final = (Mode.RUN, Mode.BATCH)
+_POSSIBLY_READ_ONLY_QUERY_MODES: Final = (Mode.RUN, Mode.BATCH)
 _READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "PRAGMA"})
 _COUNT_CALL_PATTERN: Final = re.compile(r"""\bcount["`\]]?\s*(?:\(|--|/\*)""", re.IGNORECASE)
 """Matches every call of count(), even with a quoted name or a comment after the name. A false match is harmless."""
@@ -26,7 +26,7 @@ _cached_statement_keyword: Final = lru_cache(limits.SQL_CACHE_ENTRIES // 4)(stat
 
 def looks_like_read(query: Query) -> bool:
     """Return whether the query should be tried on a read-only connection first. Only SQLite knows if it writes."""
-    if query.transaction or query.mode not in _MODES_THAT_MAY_ONLY_READ:
+    if query.transaction or query.mode not in _POSSIBLY_READ_ONLY_QUERY_MODES:
         return False
     for statement in query.statements:
         sql = statement.sql
@@ -68,7 +68,7 @@ class FastStatementCache:
             if fast and self._is_fast_by_sql.get(sql):
                 continue  # The common case. If the entry is evicted, the next run restores it.
             if len(sql) <= limits.MAX_CACHED_SQL_CHARACTERS:
-                self._store_is_fast(
+                self._cache_whether_sql_is_fast(
                     sql,
                     fast=fast
                     and not (self._treats_count_queries_as_slow and _COUNT_CALL_PATTERN.search(sql)),
@@ -77,8 +77,8 @@ class FastStatementCache:
     def mark_slow(self, statements: Sequence[Statement]) -> None:
         """Treat these statements, and those that differ only in literals, as slow until a fast run is recorded."""
         for statement in statements:
-            self._store_is_fast(statement.sql, fast=False)
+            self._cache_whether_sql_is_fast(statement.sql, fast=False)
 
-    def _store_is_fast(self, sql: str, *, fast: bool) -> None:
+    def _cache_whether_sql_is_fast(self, sql: str, *, fast: bool) -> None:
         self._is_fast_by_sql.put(fingerprint(sql), fast)
         self._is_fast_by_sql.put(sql, fast)

@@ -27,13 +27,13 @@ EXPORT_END_MARK: Final = "/* end of raylite export */"
 
 _EXPORT_MARK_PATTERN: Final = re.compile(f"{re.escape(EXPORT_START_MARK)}|{re.escape(EXPORT_END_MARK)}")
 _READ_BLOCK_BYTES: Final = 256 << 10
-_DUMP_HEADER_CHARACTERS: Final = 1024
+_MAX_DUMP_HEADER_CHARACTERS: Final = 1024
 _BLANK_OR_SEMICOLONS_REGEX: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
 _SQLITE3_DUMP_HEADER_PATTERN: Final = re.compile(
     r"(?:/\*[^\n]*\*/\n)*PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;"
 )
 _INVALID_UTF8_REGEX: Final = re.compile(r"[\udc80-\udcff]")
-_LONE_CARRIAGE_RETURN: Final = re.compile(r"\r[^\r\n]")
+_LONE_CARRIAGE_RETURN_REGEX: Final = re.compile(r"\r[^\r\n]")
 _QUOTE_OR_COMMENT_REGEX: Final = re.compile(
     r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|/\*.*?(?:\*/|\Z)|--[^\r\n]*+(?P<cr>\r++(?=[^\n]))?""",
     re.DOTALL,
@@ -43,7 +43,7 @@ _UP_TO_SEMICOLON_OR_UNCLOSED_TOKEN: Final = re.compile(
     re.DOTALL,
 )
 """Matches up to a semicolon, or up to a quote or comment that the text does not close."""
-_KEYWORDS_WITH_HIGHER_SIZE_LIMIT: Final = ("INSERT", "REPLACE")
+_INSERT_STATEMENT_KEYWORDS: Final = ("INSERT", "REPLACE")
 """The first keywords of the statements that may be longer than `SQL_BYTES` in an imported file.
 
 A longer schema statement would be unreadable for other connections.
@@ -55,16 +55,16 @@ class FileStatement(msgspec.Struct, frozen=True):
 
     Attributes:
         sql: The statement with the comments and white space before it.
-        keyword_offset: The offset of its first keyword in `sql`.
+        first_keyword_offset: The offset of its first keyword in `sql`.
         line: The line of that keyword, from 1.
-        file_end_offset: The offset after it in the file, in bytes.
+        end_byte_offset_in_file: The offset after it in the file, in bytes.
         exceeds_sql_size_limit: Whether it exceeds `SQL_BYTES`.
     """
 
     sql: str
-    keyword_offset: int
+    first_keyword_offset: int
     line: int
-    file_end_offset: int
+    end_byte_offset_in_file: int
     exceeds_sql_size_limit: bool
 
 
@@ -78,7 +78,7 @@ def statements(sql: str) -> Iterator[str]:
         start = end
 
 
-def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
+def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
     """Yield the statements of a UTF-8 file, including empty ones and any text after the last semicolon.
 
     The sqlite3 shell dumps text that is not valid UTF-8 unchanged, so in its dumps such strings keep their bytes. In
@@ -94,12 +94,12 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         sql, size = text if number else text.removeprefix("\ufeff"), _utf8_size(text)
         end += size
         if number < 2:
-            head += text[:_DUMP_HEADER_CHARACTERS]
+            head += text[:_MAX_DUMP_HEADER_CHARACTERS]
         gap = _BLANK_OR_SEMICOLONS_REGEX.match(sql)
         start = gap.end() if gap else 0
         first_line = line + _count_line_ends(sql[:start])
         if not sql.isascii() and _SQLITE3_DUMP_HEADER_PATTERN.match(head) and _INVALID_UTF8_REGEX.search(sql):
-            sql = _cast_non_utf8_strings(sql)
+            sql = _non_utf8_literals_to_blob_casts(sql)
             size = _utf8_size(sql)
         for mark in _EXPORT_MARK_PATTERN.findall(sql, 0, start):
             if in_export and mark == EXPORT_START_MARK:
@@ -108,11 +108,11 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         if (
             size <= limits.SQL_BYTES
             and not sql.endswith(";")
-            and (in_export or (not number and _is_partial_export_start(sql)))
+            and (in_export or (not number and _is_truncated_export_start_mark(sql)))
         ):
             raise _truncated_export_error(name, first_line)
         _reject_nul_and_invalid_utf8(sql, line, name)
-        if size > limits.SQL_BYTES and size > (limit := _statement_size_limit(sql)):
+        if size > limits.SQL_BYTES and size > (limit := _max_statement_bytes(sql)):
             advice = "Split the statement, or check it for an unclosed quote or comment."
             raise LimitExceeded(f"the statement at line {first_line} of {name}", size, limit, "bytes", advice)
         yield FileStatement(sql, start, first_line, end, size > limits.SQL_BYTES)
@@ -121,7 +121,7 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         raise _truncated_export_error(name, line)
 
 
-def _is_partial_export_start(sql: str) -> bool:
+def _is_truncated_export_start_mark(sql: str) -> bool:
     """Return whether the text is only the beginning of the comment that starts a SQL export, as in a truncated file."""
     return sql.lstrip().startswith("/") and EXPORT_START_MARK.startswith(sql.lstrip())
 
@@ -171,7 +171,7 @@ def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
 
     Each block is scanned once, because a scan of the whole statement would hold the GIL for seconds.
     """
-    limit = _statement_size_limit(text)
+    limit = _max_statement_bytes(text)
     if len(text) > limit:
         return text, ""
     parts: list[str] = []
@@ -187,23 +187,21 @@ def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
             return "".join([*parts, scanned[len(opener) : stop + 1]]), scanned[stop + 1 :]
         if block:
             parts.append(scanned[len(opener) :])
-        length, opener = length + len(block), _shorten_unclosed_token(scanned[stop:])
+        length, opener = length + len(block), _open_quote_or_comment_delimiter(scanned[stop:])
         if length > limit:
             break
     return "".join(parts), ""
 
 
-def _shorten_unclosed_token(unclosed: str) -> str:
+def _open_quote_or_comment_delimiter(unclosed: str) -> str:
     """Return just the characters of an unclosed quote or comment that are needed to find its end in the next block."""
     if not unclosed.startswith(("--", "/*")):
         return unclosed[:1]
     return unclosed[:2] + unclosed[2:][-1:]
 
 
-def _statement_size_limit(sql: str) -> int:
-    return (
-        limits.FILE_INSERT_BYTES if first_word(sql) in _KEYWORDS_WITH_HIGHER_SIZE_LIMIT else limits.SQL_BYTES
-    )
+def _max_statement_bytes(sql: str) -> int:
+    return limits.FILE_INSERT_BYTES if first_word(sql) in _INSERT_STATEMENT_KEYWORDS else limits.SQL_BYTES
 
 
 def _utf8_size(text: str) -> int:
@@ -220,14 +218,14 @@ def _terminate_comments_at_lone_cr(sql: str) -> str:
     SQLite ends such a comment only at a line feed. In a file with CR line ends, the first comment would hide every
     statement after it.
     """
-    if "--" not in sql or not _LONE_CARRIAGE_RETURN.search(sql):
+    if "--" not in sql or not _LONE_CARRIAGE_RETURN_REGEX.search(sql):
         return sql
     return _QUOTE_OR_COMMENT_REGEX.sub(
         lambda token: token[0].replace("\r", "\n") if token["cr"] else token[0], sql
     )
 
 
-def _cast_non_utf8_strings(sql: str) -> str:
+def _non_utf8_literals_to_blob_casts(sql: str) -> str:
     """Rewrite each string that is not valid UTF-8 as a cast of its bytes."""
     parts, start = [], 0
     for token in tokens_of_kinds(sql, TokenKind.STRING):

@@ -42,21 +42,21 @@ class Token(NamedTuple):
 
 
 # Every character outside ASCII can be part of a name. The classes are negated because that compiles much faster.
-_IDENTIFIER_FIRST_CHARACTER: Final = r"[^\x00-\x40\x5b-\x5e\x60\x7b-\x7f]"
-_NAME_CHAR: Final = r"[^\x00-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
+_IDENTIFIER_FIRST_CHAR_PATTERN: Final = r"[^\x00-\x40\x5b-\x5e\x60\x7b-\x7f]"
+_IDENTIFIER_CHAR_PATTERN: Final = r"[^\x00-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
 _WHITESPACE_PATTERN: Final = r"[ \t\n\f\r\ufeff][ \t\n\v\f\r]*+"
 _COMMENT_PATTERN: Final = r"--[^\n]*+|/\*(?s:.*?)(?:\*/|\Z)"
 _STRING_PATTERN: Final = r"'[^']*+(?>(?:''[^']*+)*)'?"
 _QUOTED_NAME_PATTERN: Final = r'"[^"]*+(?>(?:""[^"]*+)*)"?|`[^`]*+(?>(?:``[^`]*+)*)`?|\[[^\]]*+\]?'
-_WORD_PATTERN: Final = rf"{_IDENTIFIER_FIRST_CHARACTER}{_NAME_CHAR}*+"
+_WORD_PATTERN: Final = rf"{_IDENTIFIER_FIRST_CHAR_PATTERN}{_IDENTIFIER_CHAR_PATTERN}*+"
 _TOKEN_PATTERNS: Final = {
     TokenKind.COMMENT: _COMMENT_PATTERN,
     TokenKind.STRING: _STRING_PATTERN,
     TokenKind.BLOB: r"[xX]'[^']*+'?",
     TokenKind.QUOTED_NAME: _QUOTED_NAME_PATTERN,
-    TokenKind.NUMBER: rf"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-][0-9])?{_NAME_CHAR}*+",
+    TokenKind.NUMBER: rf"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-][0-9])?{_IDENTIFIER_CHAR_PATTERN}*+",
     # SQLite accepts Tcl's variable syntax, as in $a::b(c).
-    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_NAME_CHAR}(?>(?:{_NAME_CHAR}|::)*)(?:\([^ \t-\r)]*+\)?)?",
+    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_IDENTIFIER_CHAR_PATTERN}(?>(?:{_IDENTIFIER_CHAR_PATTERN}|::)*)(?:\([^ \t-\r)]*+\)?)?",
     TokenKind.WORD: _WORD_PATTERN,
     TokenKind.SYMBOL: r"(?s:.)",
 }
@@ -74,10 +74,10 @@ _TRIGGER_END_REGEX: Final = re.compile(
     rf"{_WHITESPACE_OR_COMMENTS_PATTERN}(?ai:END){_WHITESPACE_OR_COMMENTS_PATTERN};"
 )
 _TEMP_KEYWORDS: Final = frozenset({"TEMP", "TEMPORARY"})
-_TOKENS_TO_DETECT_TRIGGER: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
+_CREATE_TRIGGER_DETECTION_TOKENS: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
 # To skip quoted text, it is enough to read a doubled quote as the end of one token and the start of the next.
 _QUOTED_TEXT_PATTERN: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
-_UP_TO_LAST_TOKEN_PATTERN: Final = re.compile(
+_SQL_BEFORE_TRAILING_COMMENTS_REGEX: Final = re.compile(
     rf"""(?>(?:{_WHITESPACE_OR_COMMENTS_PATTERN}(?:[^'"`\[/-]++|{_QUOTED_TEXT_PATTERN}|[/-]))*)"""
 )
 
@@ -93,13 +93,13 @@ def tokens(sql: str, start: int = 0, *, comments: bool = False) -> Iterator[Toke
 
 def tokens_of_kinds(sql: str, *kinds: TokenKind) -> Iterator[Token]:
     """Yield only the tokens of the given kinds. This is faster than filtering `tokens`."""
-    for match in _compile_token_finder(kinds).finditer(sql):
+    for match in _compile_regex_for_token_kinds(kinds).finditer(sql):
         if (group := match.lastindex) is not None:
             yield Token(kinds[group - 1], match[group], match.start(group))
 
 
 @cache
-def _compile_token_finder(kinds: tuple[TokenKind, ...]) -> re.Pattern[str]:
+def _compile_regex_for_token_kinds(kinds: tuple[TokenKind, ...]) -> re.Pattern[str]:
     """Compile a regex that finds the next SQL token of one of these kinds, with one group for each kind."""
     unwanted = (
         f"(?!{'|'.join(_TOKEN_PATTERNS[kind] for kind in kinds)})(?:{'|'.join(_TOKEN_PATTERNS.values())})"
@@ -128,7 +128,7 @@ def is_empty_sql(sql: str) -> bool:
 
 def strip_trailing_comments(sql: str) -> str:
     """Return the text without its trailing comments and white space."""
-    match = _UP_TO_LAST_TOKEN_PATTERN.match(sql)
+    match = _SQL_BEFORE_TRAILING_COMMENTS_REGEX.match(sql)
     return match[0].rstrip() if match else ""
 
 
@@ -138,14 +138,14 @@ def first_word(sql: str) -> str:
     return (match[1] or "").upper() if match else ""
 
 
-def _compile_symbol_finder(symbols: str) -> re.Pattern[str]:
+def _compile_unquoted_symbol_regex(symbols: str) -> re.Pattern[str]:
     """Compile a regex that finds the next character from `symbols` outside SQL quotes and comments, as group 1."""
     plain = rf"""[^{symbols}'"`\[/-]++"""
     return re.compile(rf"(?>(?:{plain}|{_QUOTED_TEXT_PATTERN}|{_COMMENT_PATTERN}|[/-])*)([{symbols}])")
 
 
-_NEXT_PARENTHESIS_REGEX: Final = _compile_symbol_finder("()")
-_NEXT_SEMICOLON_REGEX: Final = _compile_symbol_finder(";")
+_NEXT_PARENTHESIS_REGEX: Final = _compile_unquoted_symbol_regex("()")
+_NEXT_SEMICOLON_REGEX: Final = _compile_unquoted_symbol_regex(";")
 
 
 def statement_keyword(sql: str) -> str:
@@ -184,5 +184,5 @@ def _creates_trigger(sql: str, start: int) -> bool:
     words = (token.text.upper() for token in tokens(sql, start))
     word = next(words, "")
     if word == "EXPLAIN":
-        word = next((word for word in words if word in _TOKENS_TO_DETECT_TRIGGER), "")
+        word = next((word for word in words if word in _CREATE_TRIGGER_DETECTION_TOKENS), "")
     return word == "CREATE" and next((word for word in words if word not in _TEMP_KEYWORDS), "") == "TRIGGER"

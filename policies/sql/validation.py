@@ -15,12 +15,12 @@ from raylite.policies import limits
 from raylite.policies.errors import Invalid, LimitExceeded, ParameterError, StatementError
 from raylite.policies.query import Dialect, Mode, Query, Value
 
-_MIN_INTEGER: Final = -(1 << 63)
-_MAX_INTEGER: Final = (1 << 63) - 1
-_MAX_CACHED_VALUE_BYTES: Final = 64 << 10
-_ALWAYS_VALID_TYPES: Final = frozenset({float, bool, type(None)})
+_MIN_SQLITE_INTEGER: Final = -(1 << 63)
+_MAX_SQLITE_INTEGER: Final = (1 << 63) - 1
+_MAX_PARAM_BYTES_IN_CACHED_STATEMENT: Final = 64 << 10
+_ALWAYS_VALID_PARAMETER_TYPES: Final = frozenset({float, bool, type(None)})
 _STRING_AND_BLOB_TYPES: Final = (str, bytes)
-_TYPES_VALIDATED_IN_BULK: Final = _ALWAYS_VALID_TYPES | {int, str}
+_FAST_PATH_PARAMETER_TYPES: Final = _ALWAYS_VALID_PARAMETER_TYPES | {int, str}
 
 
 def validate_query(query: Query) -> None:
@@ -65,13 +65,13 @@ def validate_query(query: Query) -> None:
             _check_parameter_rows(statement.rows, query.dialect)
 
 
-def are_params_cacheable(params: Sequence[Value]) -> bool:
+def params_fit_statement_cache(params: Sequence[Value]) -> bool:
     """Return whether these parameters are small enough for the prepared statement to be cached.
 
     SQLite keeps the bound values in memory until the statement runs again.
     """
-    for one in params:  # noqa: SIM110 - a generator would take twice as long
-        if isinstance(one, _STRING_AND_BLOB_TYPES) and len(one) > _MAX_CACHED_VALUE_BYTES:
+    for one in params:
+        if isinstance(one, _STRING_AND_BLOB_TYPES) and len(one) > _MAX_PARAM_BYTES_IN_CACHED_STATEMENT:
             return False
     return True
 
@@ -85,9 +85,15 @@ def _check_parameter_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -
     values = list(chain.from_iterable(rows))
     numbers = [one for one in values if isinstance(one, int)]
     text = "".join([one for one in values if isinstance(one, str)])
-    is_usual = _TYPES_VALIDATED_IN_BULK.issuperset(map(type, values)) and text.isascii() and "\0" not in text
+    is_usual = (
+        _FAST_PATH_PARAMETER_TYPES.issuperset(map(type, values)) and text.isascii() and "\0" not in text
+    )
     is_usual = is_usual and len(text) <= limits.VALUE_BYTES and max(map(len, rows)) <= limits.PARAMETERS
-    if is_usual and min(numbers, default=0) >= _MIN_INTEGER and max(numbers, default=0) <= _MAX_INTEGER:
+    if (
+        is_usual
+        and min(numbers, default=0) >= _MIN_SQLITE_INTEGER
+        and max(numbers, default=0) <= _MAX_SQLITE_INTEGER
+    ):
         return
     for number, row in enumerate(rows, 1):
         try:
@@ -100,9 +106,9 @@ def _check_params(params: Sequence[Value], dialect: Dialect) -> None:
     if len(params) > limits.PARAMETERS:
         raise LimitExceeded("the number of bound parameters", len(params), limits.PARAMETERS, "parameters")
     for position, value in enumerate(params, 1):
-        if type(value) is int and _MIN_INTEGER <= value <= _MAX_INTEGER:
+        if type(value) is int and _MIN_SQLITE_INTEGER <= value <= _MAX_SQLITE_INTEGER:
             continue
-        if value.__class__ not in _ALWAYS_VALID_TYPES:
+        if value.__class__ not in _ALWAYS_VALID_PARAMETER_TYPES:
             problem = _error_if_invalid_value(value, position, dialect)
             if problem is not None:
                 raise problem
@@ -113,15 +119,15 @@ def _error_if_invalid_value(value: object, position: int, dialect: Dialect) -> I
     if isinstance(value, int):
         return (
             None
-            if _MIN_INTEGER <= value <= _MAX_INTEGER
+            if _MIN_SQLITE_INTEGER <= value <= _MAX_SQLITE_INTEGER
             else ParameterError(
-                f"{where}: {_describe_integer(value)} does not fit in a signed 64-bit integer"
+                f"{where}: {_format_integer_for_error(value)} does not fit in a signed 64-bit integer"
             )
         )
     if isinstance(value, float):
         return None
     if isinstance(value, bytes):
-        return _error_if_too_large(where, len(value))
+        return _error_if_parameter_too_large(where, len(value))
     if not isinstance(value, str):
         kind = type(value).__name__
         return ParameterError(f"{where}: unsupported type {kind}; expected None, int, float, str or bytes")
@@ -136,16 +142,16 @@ def _error_if_invalid_value(value: object, position: int, dialect: Dialect) -> I
             f"{where}: the string contains a NUL character at index {at}, where SQLite's text functions would stop; "
             "bind the value as bytes instead"
         )
-    return _error_if_too_large(where, size)
+    return _error_if_parameter_too_large(where, size)
 
 
-def _error_if_too_large(where: str, size: int) -> LimitExceeded | None:
+def _error_if_parameter_too_large(where: str, size: int) -> LimitExceeded | None:
     if size <= limits.VALUE_BYTES:
         return None
     return LimitExceeded(where, size, limits.VALUE_BYTES, "bytes", "Split the value across several rows.")
 
 
-def _describe_integer(value: int) -> str:
+def _format_integer_for_error(value: int) -> str:
     return str(value) if abs(value) < 1 << 128 else f"an integer of {value.bit_length()} bits"
 
 

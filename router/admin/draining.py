@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import RegistryMethods
-from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
+from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, ParameterError, Unavailable
 from raylite.policies.placement.draining import find_node
@@ -15,7 +15,7 @@ from raylite.policies.status import DrainStatus
 from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router import backends
 from raylite.router.client.catalogue import call_registry_with_retries, check_is_string
-from raylite.router.client.lifecycle import init, is_local
+from raylite.router.client.lifecycle import init, uses_in_process_system
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
@@ -85,14 +85,14 @@ def undrain_node(node: str) -> None:
     background.run(call_registry_with_retries(lambda registry: registry.undrain(node_id)))
 
 
-async def poll_drain_status(call: ActorCall, last: DrainStatus, deadline: float) -> DrainStatus:
+async def poll_drain_status(call: ActorMethodCaller, last: DrainStatus, deadline: float) -> DrainStatus:
     """Wait for one polling interval, and return the status of a node's drain from the registry.
 
     Raises `DrainIncomplete` if the deadline has passed, or if `undrain_node` has cancelled the drain.
     """
     state = last.summary
     while boottime() < deadline:
-        await asyncio.sleep(min(limits.DRAIN_CHECK_SECONDS, deadline - boottime()))
+        await asyncio.sleep(min(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS, deadline - boottime()))
         try:
             status = await make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME).drain_status(
                 last.node
@@ -109,6 +109,6 @@ async def poll_drain_status(call: ActorCall, last: DrainStatus, deadline: float)
 def _resolve_node_id(node: str) -> str:
     check_is_string(node, "the node")
     init()
-    if is_local():
+    if uses_in_process_system():
         raise NotAllowed("draining a node of a `raylite.local()` system", "Such a system has no Ray nodes.")
     return find_node(node, background.run(backends.ray_backend().node_names()))

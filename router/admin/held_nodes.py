@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raylite.policies.placement.node_report import NodeReport
 from raylite.router import backends
-from raylite.router.client.lifecycle import init, is_local
+from raylite.router.client.lifecycle import init, uses_in_process_system
 from raylite.router.execution.background import background
 
 
@@ -26,4 +26,4 @@ def held_nodes() -> NodeReport:
         ```
     """
     init()
-    return NodeReport() if is_local() else background.run(backends.ray_backend().node_report())
+    return NodeReport() if uses_in_process_system() else background.run(backends.ray_backend().node_report())

@@ -35,7 +35,7 @@ def is_glob_pattern(text: str) -> bool:
 async def count_matching_databases(pattern: str) -> int:
     """Return the number of databases whose names match a GLOB pattern. Raise `ParameterError` if none does."""
     total = (
-        (await api.database_page(pattern, "", 1)).total_matches if pattern else 0
+        (await api.fetch_database_list_page(pattern, "", 1)).total_matches if pattern else 0
     )  # the registry reads "" as "*"
     if not total:
         raise ParameterError(
@@ -49,7 +49,7 @@ async def matching_databases(
 ) -> AsyncGenerator[DatabaseEntry]:
     """Yield the databases that match a GLOB pattern, in name order, limited to `after` < name <= `last`."""
     while True:
-        entries = (await api.database_page(pattern, after, DATABASES_PER_PAGE)).entries
+        entries = (await api.fetch_database_list_page(pattern, after, DATABASES_PER_PAGE)).entries
         if not entries:
             return
         for entry in entries:
@@ -59,7 +59,7 @@ async def matching_databases(
         after = entries[-1].name
 
 
-async def map_databases(
+async def map_databases_concurrently(
     entries: AsyncGenerator[DatabaseEntry],
     work: Callable[[DatabaseEntry], Coroutine[object, object, _ResultT]],
     concurrency: int,
@@ -107,7 +107,7 @@ async def with_retries(attempt: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
     raise AssertionError("unreachable: the deadline ends the loop")
 
 
-def iterate_blocking(results: AsyncGenerator[_ResultT]) -> Generator[_ResultT]:
+def iterate_async_generator_blocking(results: AsyncGenerator[_ResultT]) -> Generator[_ResultT]:
     """Iterate over an asynchronous generator from synchronous code, by running it on the background event loop.
 
     This function has no timeout, so each step of the generator must have its own.

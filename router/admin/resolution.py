@@ -8,13 +8,13 @@ from contextlib import suppress
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import PrimaryMethods, RegistryMethods
-from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
+from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unavailable, Unreachable
 from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, primary_name
 
 
-async def resolve_log_conflicts(call: ActorCall, name: str, *, take_cold_storage: bool) -> list[str]:
+async def resolve_log_conflicts(call: ActorMethodCaller, name: str, *, take_cold_storage: bool) -> list[str]:
     """Make a primary treat its own log as authoritative where its followers or cold storage disagree with it.
 
     Return a message for each action taken. After an error it is safe to call again.

@@ -41,7 +41,7 @@ from raylite.router.execution.results import Meta
 
 CLIENTS_PER_REGION = 2
 WRITE_INTERVAL_SECONDS = 0.02
-FILE_CHECK_TIMEOUT_SECONDS = 30.0
+INTEGRITY_CHECK_TIMEOUT_SECONDS = 30.0
 """How long the demo waits for the primary and the replicas to reach the same bookmark."""
 REPLICA_START_TIMEOUT_SECONDS = 180.0
 CREATE_DEMO_TABLE_SQL = (
@@ -54,7 +54,7 @@ FIND_ROW_SQL = "SELECT count(*) AS seen FROM handoffs WHERE region = ? AND clien
 class DemoClient:
     """A demo client that writes in one region and reads each write in that region and in another."""
 
-    def __init__(self, number: int, here: AsyncDatabase, there: AsyncDatabase, tally: DemoCounts) -> None:
+    def __init__(self, number: int, here: AsyncDatabase, there: AsyncDatabase, tally: DemoStatistics) -> None:
         self.client_id, self.home_region_database, self.other_region_database, self.demo_statistics = (
             number,
             here,
@@ -162,8 +162,8 @@ async def _run_workload_and_report(
     )
     tally = await _run_clients(console, databases, seconds)
     info = await databases[0].info()
-    copies = await _check_database_files([one.actor for one in info.actors])
-    failings = tally.failure_messages(wan=wan) + _file_check_failures(copies, 1 + len(regions))
+    copies = await _run_integrity_checks([one.actor for one in info.actors])
+    failings = tally.failure_messages(wan=wan) + _integrity_check_failures(copies, 1 + len(regions))
     if as_json:
         print(format_json_report(tally, info.actors, copies, failings))
     print_report(console, tally, info.actors, copies)
@@ -206,34 +206,36 @@ async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
                 await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
 
-async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], seconds: float) -> DemoCounts:
+async def _run_clients(
+    console: Console, databases: Sequence[AsyncDatabase], seconds: float
+) -> DemoStatistics:
     """Run the demo's clients concurrently and return their counts. Each write is also read from another region."""
-    tally = DemoCounts(tuple(one.region for one in databases))
+    tally = DemoStatistics(tuple(one.region for one in databases))
     following = [*databases[1:], databases[0]]
     pairs = [pair for pair in zip(databases, following, strict=True) for _ in range(CLIENTS_PER_REGION)]
     clients = [DemoClient(number, here, there, tally) for number, (here, there) in enumerate(pairs)]
     until = time.monotonic() + seconds
-    with Live(render_live_tables(tally), console=console, transient=True, refresh_per_second=4) as view:
+    with Live(render_live_statistics(tally), console=console, transient=True, refresh_per_second=4) as view:
         running = asyncio.gather(*(client.run(until) for client in clients))
         while not running.done():
             await asyncio.wait([running], timeout=0.25)
-            view.update(render_live_tables(tally))
+            view.update(render_live_statistics(tally))
         await running
     return tally
 
 
-async def _check_database_files(actors: Sequence[str]) -> list[DatabaseFileCheck]:
+async def _run_integrity_checks(actors: Sequence[str]) -> list[DatabaseFileCheck]:
     """Return the integrity check and digest of each actor's database file, all at the same bookmark.
 
     The checks repeat until the bookmarks agree. Writes have stopped, so every healthy replica catches up.
     An actor whose check raises an error is left out of the result.
     """
     copies: list[DatabaseFileCheck] = []
-    async with asyncio.timeout(FILE_CHECK_TIMEOUT_SECONDS):
+    async with asyncio.timeout(INTEGRITY_CHECK_TIMEOUT_SECONDS):
         while True:
             # A replica has the same method as a primary.
             checks = [
-                make_actor_proxy(Primary, ray_calls.call, actor, FILE_CHECK_TIMEOUT_SECONDS).check()
+                make_actor_proxy(Primary, ray_calls.call, actor, INTEGRITY_CHECK_TIMEOUT_SECONDS).check()
                 for actor in actors
             ]
             found = await asyncio.gather(*checks, return_exceptions=True)
@@ -243,7 +245,7 @@ async def _check_database_files(actors: Sequence[str]) -> list[DatabaseFileCheck
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
 
-def _file_check_failures(copies: Sequence[DatabaseFileCheck], expected: int) -> list[str]:
+def _integrity_check_failures(copies: Sequence[DatabaseFileCheck], expected: int) -> list[str]:
     """Return a message for each primary or replica that is missing, corrupt or different from the others."""
     found = [f"{one.actor} is corrupt: {'; '.join(one.problems)}" for one in copies if one.problems]
     if len(copies) != expected:
@@ -253,7 +255,7 @@ def _file_check_failures(copies: Sequence[DatabaseFileCheck], expected: int) -> 
     return found
 
 
-def _success_message(tally: DemoCounts, copies: Sequence[DatabaseFileCheck]) -> str:
+def _success_message(tally: DemoStatistics, copies: Sequence[DatabaseFileCheck]) -> str:
     return (
         f"All checks passed for {count_with_noun(tally.completed_writes, 'write')}. Every session read its own write. "
         f"Reads from another region: {tally.stale_reads_without_bookmark:,} stale "
@@ -262,22 +264,28 @@ def _success_message(tally: DemoCounts, copies: Sequence[DatabaseFileCheck]) -> 
     )
 
 
-def render_live_tables(tally: DemoCounts) -> RenderableType:
+def render_live_statistics(tally: DemoStatistics) -> RenderableType:
     """Render the tables of stale reads and latencies that are shown while the demo runs."""
     return Group(_stale_reads_table(tally), _latency_table(tally))
 
 
 def print_report(
-    console: Console, tally: DemoCounts, statuses: Sequence[ActorStatus], copies: Sequence[DatabaseFileCheck]
+    console: Console,
+    tally: DemoStatistics,
+    statuses: Sequence[ActorStatus],
+    copies: Sequence[DatabaseFileCheck],
 ) -> None:
     """Print the demo's tables of stale reads, latencies, replication lag and database file checks."""
     console.print(
-        _stale_reads_table(tally), _latency_table(tally), _lag_table(statuses), _file_check_table(copies)
+        _stale_reads_table(tally),
+        _latency_table(tally),
+        _replication_lag_table(statuses),
+        _integrity_check_table(copies),
     )
 
 
 def format_json_report(
-    tally: DemoCounts,
+    tally: DemoStatistics,
     statuses: Sequence[ActorStatus],
     copies: Sequence[DatabaseFileCheck],
     failings: Sequence[str],
@@ -311,12 +319,12 @@ def format_json_report(
     return json.dumps(facts, indent=2)
 
 
-def _stale_reads_table(tally: DemoCounts) -> Table:
+def _stale_reads_table(tally: DemoStatistics) -> Table:
     table = Table("reader", "reads", "stale reads", title="Reading a row immediately after it was written")
     table.add_row(
         "the writer's own session",
         str(tally.completed_writes),
-        _colored_stale_count(tally.stale_reads_of_own_writes),
+        _colored_stale_read_count(tally.stale_reads_of_own_writes),
     )
     table.add_row(
         "another region, without the writer's bookmark",
@@ -326,16 +334,16 @@ def _stale_reads_table(tally: DemoCounts) -> Table:
     table.add_row(
         "another region, with the writer's bookmark",
         str(tally.completed_writes),
-        _colored_stale_count(tally.stale_reads_with_bookmark),
+        _colored_stale_read_count(tally.stale_reads_with_bookmark),
     )
     return table
 
 
-def _colored_stale_count(stale: int) -> Text:
+def _colored_stale_read_count(stale: int) -> Text:
     return Text(str(stale), "bold red" if stale else "bold green")
 
 
-def _latency_table(tally: DemoCounts) -> Table:
+def _latency_table(tally: DemoStatistics) -> Table:
     table = Table(
         "region", "write (ms)", "read (ms)", "queries served by", title="Median latency by client region"
     )
@@ -359,7 +367,7 @@ def _format_median(found: Sequence[float]) -> str:
     return f"{statistics.median(found):.1f}" if found else ""
 
 
-def _lag_table(statuses: Sequence[ActorStatus]) -> Table:
+def _replication_lag_table(statuses: Sequence[ActorStatus]) -> Table:
     table = Table("replica", "lag (ms)", title="Replication lag")
     for one in statuses:
         if one.role == "replica":
@@ -367,7 +375,7 @@ def _lag_table(statuses: Sequence[ActorStatus]) -> Table:
     return table
 
 
-def _file_check_table(copies: Sequence[DatabaseFileCheck]) -> Table:
+def _integrity_check_table(copies: Sequence[DatabaseFileCheck]) -> Table:
     table = Table(
         "actor", "bookmark", "pages", "digest", "integrity", title="Check of the primary and the replicas"
     )
@@ -377,7 +385,7 @@ def _file_check_table(copies: Sequence[DatabaseFileCheck]) -> Table:
     return table
 
 
-class DemoCounts:
+class DemoStatistics:
     """The statistics that the demo's clients collect: writes, stale reads, errors and latencies.
 
     Latencies are in milliseconds, by client region. Queries are counted by client region and server.

@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 
-class _FileOrDash(click.Path):
+class _PathOrStdioParamType(click.Path):
     """A file name, where `-` stands for a standard stream and `./-` for a file of that name."""
 
     def __init__(self, *, is_input: bool) -> None:
@@ -28,5 +28,5 @@ class _FileOrDash(click.Path):
         return path
 
 
-INPUT_FILE: Final = _FileOrDash(is_input=True)
-OUTPUT_FILE: Final = _FileOrDash(is_input=False)
+INPUT_FILE_PARAM_TYPE: Final = _PathOrStdioParamType(is_input=True)
+OUTPUT_FILE_PARAM_TYPE: Final = _PathOrStdioParamType(is_input=False)

@@ -26,7 +26,7 @@ from raylite.router.cli.commands.transfer import export, import_
 from raylite.router.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
 from raylite.router.cli.printing import output
 
-HELP_SECTIONS: Final = {
+COMMANDS_BY_HELP_HEADING: Final = {
     "Start and stop": (up, down, demo),
     "Databases": (create, list_, info, shell, execute, tail, migrations, placement, delete, undelete),
     "Import and export": (import_, export),
@@ -36,7 +36,7 @@ HELP_SECTIONS: Final = {
     "HTTP API": (serve, token),
     "Development": (simulate,),
 }
-EXIT_STATUSES: Final = {
+EXIT_STATUS_HELP: Final = {
     "0": "The command succeeded.",
     str(EXIT_FAILED): "The command failed, or a check found a problem. "
     "The error message says whether a write can have taken effect.",
@@ -54,7 +54,7 @@ class RootCommandGroup(Group):
     def invoke(self, ctx: click.Context) -> object:
         """Run a command and report its errors."""
         try:
-            with uv_run.skip_environment_copy():
+            with uv_run.disable_uv_env_upload():
                 return super().invoke(ctx)
         except Error as error:
             output.print_error(error)
@@ -64,8 +64,8 @@ class RootCommandGroup(Group):
 @click.group(
     cls=RootCommandGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
-    sections=HELP_SECTIONS,
-    definitions={"Exit status": EXIT_STATUSES},
+    sections=COMMANDS_BY_HELP_HEADING,
+    glossaries={"Exit status": EXIT_STATUS_HELP},
     examples=[
         "raylite up",
         'raylite execute shop --command "CREATE TABLE orders (item TEXT)"',

@@ -20,10 +20,10 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
-from raylite.policies.config import RANGES_BY_SETTING, changed_settings
+from raylite.policies.config import RANGES_BY_SETTING, non_default_settings
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.head import HeadStatus
-from raylite.policies.hosting import HOST_NAME_PREFIX, is_primary_or_replica
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
 from raylite.policies.placement.node_report import NodeReport
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.policies.rebuilt import RebuiltDatabase
@@ -33,10 +33,14 @@ from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router.admin.followers import rebalance, recover, replace_follower
 from raylite.router.cli.migrations import migrations
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.progress import reserve_stdout_for_results, step_spinner, transfer_progress
+from raylite.router.cli.printing.progress import (
+    reserve_stdout_for_results,
+    step_spinner,
+    transfer_progress_bar,
+)
 from raylite.router.client import api
 from raylite.router.client.admin import fetch_actor_statuses
-from raylite.router.client.database import DatabaseInfo, running_actors
+from raylite.router.client.database import DatabaseInfo, expected_running_actor_names
 from raylite.router.client.moments import format_time_us
 from raylite.router.client.regions import check_region
 from raylite.router.client.sync import Database
@@ -55,7 +59,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
         crowded: Whether some database's followers share a node although less used nodes are available.
         settings: The settings that differ from their defaults.
         hosted: The number of awake databases whose primaries run in shared host actors.
-        guests: The hosted primaries and replicas that `CliSession.status_with_load_sample` sampled, by
+        guests: The hosted primaries and replicas that `CliSession.status_with_busiest_databases` sampled, by
             host actor.
         starting: The replicas among `missing` whose process has not started.
         drains: The status of each node that raylite is moving its actors off.
@@ -90,7 +94,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
         return not self.missing and not any(one.problems for one in self.actors)
 
 
-def _starting_replicas(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]:
+def _replicas_not_yet_started(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]:
     return tuple(actor for actor in missing if actor.startswith("replica:") and actor not in homes)
 
 
@@ -99,7 +103,7 @@ class CliSession:
 
     @classmethod
     @contextmanager
-    def join_system(cls, data_dir: Path | None) -> Generator[CliSession]:
+    def connect_to_running_system(cls, data_dir: Path | None) -> Generator[CliSession]:
         """Join the running system of this data directory. Raise `Unreachable` if none is running."""
         with reserve_stdout_for_results():
             with step_spinner("Connecting to raylite"):
@@ -113,13 +117,13 @@ class CliSession:
         """Return the status of the system and of all its actors."""
         return background.run(self._fetch_system_status())
 
-    def status_with_load_sample(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
+    def status_with_busiest_databases(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
         """Return the system's status, with a sample of the primaries and replicas that run in host actors.
 
         From each host actor, the sample has the busiest ones whose database matches `pattern`, and those of
         the databases in `names`.
         """
-        return background.run(self._fetch_status_with_load_sample(pattern, tuple(names)))
+        return background.run(self._fetch_status_with_busiest_databases(pattern, tuple(names)))
 
     def running_queries(self) -> list[QueryInFlight]:
         """Return the running queries of all primaries and replicas, longest-running first. Each is listed once."""
@@ -138,7 +142,7 @@ class CliSession:
         work = api.create_database(name, location_hint=location, replication=replication, placement=placement)
         return background.run(work)
 
-    def database_page(
+    def list_databases(
         self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False
     ) -> DatabasePage:
         """Return the databases whose names match a GLOB pattern, at most `limit` if it is set. See `Registry.page`."""
@@ -161,12 +165,12 @@ class CliSession:
         """Return the details of a database and the status of its actors."""
         return api.connect(name).info()
 
-    def starting_replicas(self, info: DatabaseInfo) -> tuple[str, ...]:
+    def replicas_not_yet_started(self, info: DatabaseInfo) -> tuple[str, ...]:
         """Return the dedicated replicas of a database whose process has not started."""
-        missing = set(running_actors(info)) - {one.actor for one in info.actors}
+        missing = set(expected_running_actor_names(info)) - {one.actor for one in info.actors}
         return (
-            _starting_replicas(missing, nodes.actor_locations())
-            if missing and not info.host and not api.is_local()
+            _replicas_not_yet_started(missing, nodes.actor_locations())
+            if missing and not info.host and not api.uses_in_process_system()
             else ()
         )
 
@@ -244,7 +248,7 @@ class CliSession:
         ].maximum  # only a backstop: a migration has its own timeout
         try:
             for one in self.pending_migrations(name, folder):
-                with transfer_progress(f"Applying {one.name}") as progress:
+                with transfer_progress_bar(f"Applying {one.name}") as progress:
                     if background.run(self._apply_migration(name, one, progress), seconds):
                         applied.append(one.name)
         except (Error, KeyboardInterrupt):
@@ -266,10 +270,12 @@ class CliSession:
             Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
         ).overview()
         copies = [
-            one for one in overview.actors if is_primary_or_replica(one) or one.startswith(HOST_NAME_PREFIX)
+            one
+            for one in overview.actors
+            if is_primary_or_replica(one) or one.startswith(HOST_ACTOR_NAME_PREFIX)
         ]
         asked = [
-            make_actor_proxy(ActorService, ray_calls.call, one, limits.STATUS_TIMEOUT_SECONDS).queries()
+            make_actor_proxy(ActorService, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS).queries()
             for one in copies
         ]
         answers = await asyncio.gather(*asked, return_exceptions=True)
@@ -298,7 +304,7 @@ class CliSession:
         homes = await run_head_request(nodes.actor_locations)
         running = await run_head_request(system.running_system_settings)
         on_ray = nodes.is_connected()
-        changed = changed_settings(running.config) if running else {}
+        changed = non_default_settings(running.config) if running else {}
         return SystemStatus(
             statuses,
             missing,
@@ -309,19 +315,21 @@ class CliSession:
             changed,
             overview.hosted_database_count,
             nodes=await run_head_request(nodes.report_nodes_in_use) if on_ray else NodeReport(),
-            starting=_starting_replicas(missing, homes),
+            starting=_replicas_not_yet_started(missing, homes),
             drains=overview.drains,
             head=await run_head_request(head_status.read_head_status) if on_ray else None,
             restarts=await run_head_request(restart_history.read) if on_ray else (),
         )
 
-    async def _fetch_status_with_load_sample(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:
+    async def _fetch_status_with_busiest_databases(
+        self, pattern: str, names: tuple[str, ...]
+    ) -> SystemStatus:
         found = await self._fetch_system_status()
         hosts = [one.actor for one in found.actors if one.role == "host"]
         asked = [
-            make_actor_proxy(Host, ray_calls.call, one, limits.STATUS_TIMEOUT_SECONDS).busiest_guest_statuses(
-                pattern, names
-            )
+            make_actor_proxy(
+                Host, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS
+            ).busiest_guest_statuses(pattern, names)
             for one in hosts
         ]
         answers = zip(hosts, await asyncio.gather(*asked, return_exceptions=True), strict=True)

@@ -15,14 +15,14 @@ from raylite.policies.features.feed import casefold_table_name
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.progress import console
-from raylite.router.cli.printing.rendering import display_value, json_value
+from raylite.router.cli.printing.rendering import display_value, sqlite_value_to_json
 from raylite.router.client.moments import format_time_us
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Row
-from raylite.router.features.feed.filter import END_OF_FEED_CURSOR, TableFilter
+from raylite.router.features.feed.filter import END_OF_FEED_KEYWORD, TableFilter
 from raylite.router.features.feed.reader import Change
 
-_CLOSED_PIPE_CHECK_SECONDS: Final = 1.0
+_CLOSED_PIPE_CHECK_INTERVAL_SECONDS: Final = 1.0
 """The interval at which an idle `raylite tail` checks whether the reader of its output pipe has exited."""
 
 
@@ -37,10 +37,10 @@ def print_changes(
         recorded = {casefold_table_name(name) for name in info.tables}
         for name in (one for one in tables if casefold_table_name(one) not in recorded):
             output.print_note(f"The feed does not record the table {name!r} now. Add --enable to record it.")
-    if after == END_OF_FEED_CURSOR:
+    if after == END_OF_FEED_KEYWORD:
         after = printed = info.cursor or ""
     feed = session.changes(
-        after or None, follow=follow, idle_timeout=_CLOSED_PIPE_CHECK_SECONDS if follow else None
+        after or None, follow=follow, idle_timeout=_CLOSED_PIPE_CHECK_INTERVAL_SECONDS if follow else None
     )
     try:
         while not _is_pipe_reader_gone(file) and ((change := next(feed, None)) is not None or follow):
@@ -69,13 +69,17 @@ def _format_change_as_json(change: Change) -> str:
 
 def _format_json(value: object) -> str:
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{json_value(key)}: {_format_json(one)}" for key, one in value.items()) + "}"
+        return (
+            "{"
+            + ", ".join(f"{sqlite_value_to_json(key)}: {_format_json(one)}" for key, one in value.items())
+            + "}"
+        )
     if isinstance(value, list | tuple):
         return "[" + ", ".join(map(_format_json, value)) + "]"
     if isinstance(value, bool):
         return "true" if value else "false"
     assert value is None or isinstance(value, int | float | str | bytes), "a change holds nothing else"
-    return json_value(value)
+    return sqlite_value_to_json(value)
 
 
 def _format_change_as_text(change: Change) -> str:

@@ -10,7 +10,7 @@ from typing import TypeVar
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import CommonActorMethods, PrimaryMethods, RegistryMethods
 from raylite.actors.ports.rpc import (
-    ActorCall,
+    ActorMethodCaller,
     is_actor_not_running_error,
     make_actor_proxy,
     outcome_unknown_if_unreachable,
@@ -29,7 +29,7 @@ from raylite.router.client.runtime import Runtime
 ResultT = TypeVar("ResultT")
 
 
-def open_handle(runtime: Runtime, entry: DatabaseEntry, region: str) -> AsyncDatabase:
+def open_database_handle(runtime: Runtime, entry: DatabaseEntry, region: str) -> AsyncDatabase:
     """Return an `AsyncDatabase` for a client in `region`. It sends its queries through the connections of `runtime`."""
     settings = runtime.settings
     data_dir = "" if runtime.is_local else settings.data_dir
@@ -59,7 +59,7 @@ class DatabaseAdmin:
             raise DatabaseNotFound(self._name)
         placements = () if entry.is_hibernating else (entry.route.primary, *entry.route.replicas)
         for one in placements:
-            peers.remember_host(one.actor, one.host)
+            peers.cache_host_of_actor(one.actor, one.host)
         return build_database_info(
             entry, await fetch_actor_statuses([one.actor for one in placements], peers.call)
         )
@@ -107,7 +107,7 @@ class DatabaseAdmin:
         where = (await self._locate_primary()).region
         with outcome_unknown_if_unreachable(name):
             entry = await registry.create(name, where, where, "auto", fork_id, fork, "", mode.value)
-        return open_handle(await self._router.runtime(), entry, where)
+        return open_database_handle(await self._router.runtime(), entry, where)
 
     async def verify(self) -> Verified:
         """Compare the live database with one that is rebuilt from cold storage."""
@@ -153,10 +153,10 @@ class DatabaseAdmin:
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
 
-async def fetch_actor_statuses(actors: Sequence[str], call: ActorCall) -> tuple[ActorStatus, ...]:
+async def fetch_actor_statuses(actors: Sequence[str], call: ActorMethodCaller) -> tuple[ActorStatus, ...]:
     """Return the status of each actor that responds."""
     asked = [
-        make_actor_proxy(CommonActorMethods, call, actor, limits.STATUS_TIMEOUT_SECONDS).status()
+        make_actor_proxy(CommonActorMethods, call, actor, limits.ACTOR_STATUS_TIMEOUT_SECONDS).status()
         for actor in actors
     ]
     found = await asyncio.gather(*asked, return_exceptions=True)

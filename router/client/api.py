@@ -2,29 +2,35 @@
 
 from raylite.router.client.catalogue import (
     create_database,
-    database_page,
     delete_database,
+    fetch_database_list_page,
     list_databases,
     undelete_database,
 )
-from raylite.router.client.connecting import connect, connect_async, open_catalogue_entry
+from raylite.router.client.connecting import connect, connect_async, open_database_from_entry
 from raylite.router.client.in_process import Running, local
-from raylite.router.client.lifecycle import init, is_local, join_running_system, settings, shutdown
+from raylite.router.client.lifecycle import (
+    init,
+    join_running_system,
+    settings,
+    shutdown,
+    uses_in_process_system,
+)
 
 __all__ = [
     "Running",
     "connect",
     "connect_async",
     "create_database",
-    "database_page",
     "delete_database",
+    "fetch_database_list_page",
     "init",
-    "is_local",
     "join_running_system",
     "list_databases",
     "local",
-    "open_catalogue_entry",
+    "open_database_from_entry",
     "settings",
     "shutdown",
     "undelete_database",
+    "uses_in_process_system",
 ]

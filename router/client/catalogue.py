@@ -47,17 +47,21 @@ def list_databases(pattern: str = "*") -> list[str]:
     """
     check_is_string(pattern, "the pattern")
     init()
-    return background.run(_matching_names(pattern)) if pattern else []  # the registry reads "" as "*"
+    return (
+        background.run(_matching_database_names(pattern)) if pattern else []
+    )  # the registry reads "" as "*"
 
 
-async def _matching_names(pattern: str) -> list[str]:
+async def _matching_database_names(pattern: str) -> list[str]:
     names: list[str] = []
-    while entries := (await database_page(pattern, names[-1] if names else "", DATABASES_PER_PAGE)).entries:
+    while entries := (
+        await fetch_database_list_page(pattern, names[-1] if names else "", DATABASES_PER_PAGE)
+    ).entries:
         names += [entry.name for entry in entries]
     return names
 
 
-async def database_page(pattern: str, after: str, limit: int, offset: int = 0) -> DatabasePage:
+async def fetch_database_list_page(pattern: str, after: str, limit: int, offset: int = 0) -> DatabasePage:
     """Return a page of the databases that match a GLOB pattern. See `Registry.page`."""
     await system_settings_async()
     return await call_registry_with_retries(lambda registry: registry.page(pattern, after, limit, offset))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.hosting import PlacementMode
-from raylite.router.client.admin import open_handle
+from raylite.router.client.admin import open_database_handle
 from raylite.router.client.catalogue import check_is_string, find_database
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.lifecycle import init, system_settings_async
@@ -91,10 +91,10 @@ async def connect_async(
         await check_region(joined, region)
     runtime = await process.runtime_for_running_loop(joined)
     entry = await find_database(name, create=create, hint=location_hint or "", near=here, placement=mode)
-    return open_handle(runtime, entry, here)
+    return open_database_handle(runtime, entry, here)
 
 
-async def open_catalogue_entry(entry: DatabaseEntry) -> AsyncDatabase:
+async def open_database_from_entry(entry: DatabaseEntry) -> AsyncDatabase:
     """Return an `AsyncDatabase` for a catalogue entry that was already fetched, without a call to the registry."""
     joined = await system_settings_async()
-    return open_handle(await process.runtime_for_running_loop(joined), entry, client_region(joined))
+    return open_database_handle(await process.runtime_for_running_loop(joined), entry, client_region(joined))

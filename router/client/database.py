@@ -222,9 +222,9 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         timeout: float | None = None,
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. See `Database.import_file`."""
-        return await self._importer(progress, timeout).run(Path(fspath(path)), name)
+        return await self._create_file_importer(progress, timeout).run(Path(fspath(path)), name)
 
-    def _importer(self, progress: ProgressCallback | None, timeout: float | None) -> Importer:
+    def _create_file_importer(self, progress: ProgressCallback | None, timeout: float | None) -> Importer:
         stop = CancellationToken(
             resolve_timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config)
         )
@@ -326,7 +326,7 @@ async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = 
     )
 
 
-async def run_file(
+async def run_sql_file(
     database: AsyncDatabase,
     path: Path,
     *,
@@ -336,7 +336,7 @@ async def run_file(
     """Run a SQL file as `import_file` does. Return its results and its totals. Not part of the public API."""
     clock = asyncio.get_running_loop().time
     began = clock()
-    found = await database._importer(progress, timeout).execute(path)
+    found = await database._create_file_importer(progress, timeout).run_with_statement_results(path)
     answer = Answer(found.results, found.bookmark, found.served_by, found.region, primary=True, wrote=True)
     return TimedResponse(answer, 1, 1000 * (clock() - began)), found
 
@@ -389,7 +389,7 @@ def build_database_info(entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = 
     )  # fmt: skip
 
 
-def running_actors(info: DatabaseInfo) -> list[str]:
+def expected_running_actor_names(info: DatabaseInfo) -> list[str]:
     """Return the names of the primary and replicas that should be running. Not part of the public API."""
     started = [replica_name(info.name, one) for one in info.replicas if one not in info.on_demand]
     return [] if info.asleep else [primary_name(info.name), *started]

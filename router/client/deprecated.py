@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 from raylite.policies.query import Mode
 
-_CALLER_STACK_LEVEL = 3
+_WARNING_STACK_LEVEL = 3
 """The `stacklevel` that attributes a deprecation warning to the code that called `Session.answer`."""
 
 
-def translate_answer_arguments(
+def query_mode_from_deprecated_args(
     mode: Mode | None, together: bool | None, after: str, see: Callable[[str], None]
 ) -> Mode:
     """Return the query mode for a call of `Session.answer`, and warn about each deprecated argument.
@@ -27,9 +27,9 @@ def translate_answer_arguments(
     if mode is None:
         mode = Mode.BATCH if together else Mode.RUN
         message = f"answer(together={together}) is deprecated. Pass mode=Mode.{mode.name}."
-        warnings.warn(message, DeprecationWarning, stacklevel=_CALLER_STACK_LEVEL)
+        warnings.warn(message, DeprecationWarning, stacklevel=_WARNING_STACK_LEVEL)
     if after:
         message = "answer(after=...) is deprecated. Call the session's see(bookmark) first."
-        warnings.warn(message, DeprecationWarning, stacklevel=_CALLER_STACK_LEVEL)
+        warnings.warn(message, DeprecationWarning, stacklevel=_WARNING_STACK_LEVEL)
         see(after)
     return mode

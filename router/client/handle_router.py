@@ -12,18 +12,18 @@ from typing import Self
 
 import msgspec
 
-from raylite.actors.platform.executor import to_daemon_thread
+from raylite.actors.platform.executor import run_in_daemon_thread
 from raylite.policies.config import Config
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query
-from raylite.router.client.lifecycle import join_system_of_handle
+from raylite.router.client.lifecycle import join_system_of_unpickled_handle
 from raylite.router.client.process import process
 from raylite.router.client.regions import node_region
 from raylite.router.client.runtime import Runtime
 from raylite.router.query.ports import Route
 from raylite.router.query.router import Router
-from raylite.router.transport.caller import FORKED_ERROR_ARGS, ClientTransport
+from raylite.router.transport.caller import USED_AFTER_FORK_ERROR_ARGS, ClientTransport
 
 
 class SystemReference(msgspec.Struct, frozen=True):
@@ -59,7 +59,7 @@ class HandleRouter(Router):
         super().__init__(
             name, region or node_region(system.default_region), detached, detached, system.config
         )
-        self._system, self._given_region = system, region
+        self._system, self._explicit_client_region = system, region
         self._runtime: Runtime | None = None
 
     def __reduce__(self) -> tuple[type[Self], tuple[str, SystemReference]]:
@@ -67,7 +67,7 @@ class HandleRouter(Router):
 
     def attach_to_runtime(self, runtime: Runtime) -> None:
         """Make the router send its queries through the connections of `runtime`, which belongs to one event loop."""
-        self.region = self._given_region or node_region(self._system.default_region)
+        self.region = self._explicit_client_region or node_region(self._system.default_region)
         self._runtime = runtime
         self._set_transport(runtime.transport_for_region(self.region))
         runtime.attached_routers.add(self)
@@ -88,17 +88,17 @@ class HandleRouter(Router):
         """
         if self._runtime is not None:
             return self._runtime
-        runtime = await runtime_for_system(self._system)
+        runtime = await client_runtime_for_system(self._system)
         self.attach_to_runtime(runtime)
         return runtime
 
     def _set_transport(self, ports: ClientTransport | _DetachedTransport) -> None:
         """Replace the object that sends the router's queries and looks up routes, also for requests in progress."""
         self._transport = self._routing_state.transport = ports
-        self._directory = self._routing_state.route_directory = ports
+        self._route_directory = self._routing_state.route_directory = ports
 
 
-async def runtime_for_system(system: SystemReference) -> Runtime:
+async def client_runtime_for_system(system: SystemReference) -> Runtime:
     """Return this event loop's connections to the raylite system that a database handle belongs to.
 
     Join that system if necessary, but never start a system.
@@ -108,9 +108,9 @@ async def runtime_for_system(system: SystemReference) -> Runtime:
         Unreachable: The system is not running.
     """
     if process.is_forked:
-        raise NotAllowed(*FORKED_ERROR_ARGS)
+        raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
     if system.data_dir and not process.is_connected:
-        await to_daemon_thread(partial(join_system_of_handle, system.data_dir))
+        await run_in_daemon_thread(partial(join_system_of_unpickled_handle, system.data_dir))
     joined = process.settings
     if joined is not None and joined.system_id == system.system_id:
         return await process.runtime_for_running_loop(joined)
@@ -166,7 +166,7 @@ class _DetachedTransport:
     def cancel(self, actors: Sequence[str], number: int) -> None:
         """Ignore the request to cancel a query, because there is no connection. The query stops at its timeout."""
 
-    def on_database_responded(self, name: str) -> None:
+    def on_database_reachable_again(self, name: str) -> None:
         """Ignore that the database has responded, because a router without connections does not count route lookups."""
 
     def request_on_demand_replica(self, name: str, route: Route) -> None:

@@ -11,18 +11,18 @@ from typing import Self
 
 from raylite.actors.platform.paths import data_directory
 from raylite.actors.ports.client import LocalBackend
-from raylite.policies.config import Config, check_running_config
+from raylite.policies.config import Config, check_settings_match_running_config
 from raylite.policies.errors import NotAllowed
 from raylite.router import backends
 from raylite.router.client.lifecycle import (
     clean_up_after_ray_shutdown,
+    register_shutdown_at_exit,
     setting_overrides,
-    shut_down_at_exit,
     shutdown,
 )
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
-from raylite.router.transport.caller import FORKED_ERROR_ARGS
+from raylite.router.transport.caller import USED_AFTER_FORK_ERROR_ARGS
 
 
 class Running:
@@ -47,7 +47,7 @@ class Running:
     @property
     def lives(self) -> bool:
         """Whether the system is still running."""
-        return process.local is self._system
+        return process.in_process_backend is self._system
 
     def end(self) -> None:
         """Stop the system, as `raylite.shutdown` does. Do nothing if the system has already stopped."""
@@ -92,28 +92,28 @@ def local(
         ```
     """
     if process.is_forked:
-        raise NotAllowed(*FORKED_ERROR_ARGS)
+        raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
     overrides = setting_overrides(settings, placement)
     with process.lock, ExitStack() as undo:
         clean_up_after_ray_shutdown()
         if process.settings is not None:
             wanted = process.temporary_directory if data_dir is None else data_directory(data_dir)
-            if process.local is None or process.local.data_directory != wanted:
+            if process.in_process_backend is None or process.in_process_backend.data_directory != wanted:
                 raise NotAllowed(
                     "calling `raylite.local()` in a process that is connected to another raylite system",
                     "Call `raylite.shutdown()` first.",
                 )
-            check_running_config(overrides, process.settings.config)
-            return Running(process.local, is_new=False)
+            check_settings_match_running_config(overrides, process.settings.config)
+            return Running(process.in_process_backend, is_new=False)
         undo.callback(shutdown)
         if data_dir is None:
             process.temporary_directory = Path(
                 mkdtemp(prefix="raylite-")
             )  # no finalizer, which a fork would run
         path = process.temporary_directory or data_directory(data_dir)
-        process.connected_pid = os.getpid()
-        process.backend = process.local = backends.create_local_backend(path, background.run)
-        process.settings = process.local.start(overrides)
+        process.pid_that_joined_system = os.getpid()
+        process.backend = process.in_process_backend = backends.create_local_backend(path, background.run)
+        process.settings = process.in_process_backend.start(overrides)
         undo.pop_all()
-    shut_down_at_exit()
-    return Running(process.local)
+    register_shutdown_at_exit()
+    return Running(process.in_process_backend)

@@ -12,21 +12,21 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from raylite.actors.platform.executor import to_daemon_thread
+from raylite.actors.platform.executor import run_in_daemon_thread
 from raylite.actors.platform.paths import data_directory
 from raylite.actors.ports.client import RayBackend, SystemStartOptions
 from raylite.policies import limits
-from raylite.policies.config import Config, check_running_config, checked_overrides
+from raylite.policies.config import Config, check_settings_match_running_config, validate_setting_overrides
 from raylite.policies.errors import NotAllowed, Unreachable
-from raylite.policies.features.calls import CONNECT_IN_FUNCTION_ERROR_ARGS, FUNCTION_PROCESS_ENV_VAR
+from raylite.policies.features.calls import IS_USER_FUNCTION_PROCESS_ENV_VAR, NESTED_CONNECTION_ERROR_ARGS
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.regions import DEFAULT_REGIONS, RegionSpec, parse_regions
-from raylite.policies.system import Settings, checked_hibernate_seconds, retention_days_to_seconds
+from raylite.policies.system import Settings, checked_hibernation_idle_seconds, retention_days_to_seconds
 from raylite.router import backends
 from raylite.router.client.process import InitOptions, process
 from raylite.router.execution.background import background
 from raylite.router.execution.exit_order import postpone_ray_shutdown
-from raylite.router.transport.caller import FORKED_ERROR_ARGS
+from raylite.router.transport.caller import USED_AFTER_FORK_ERROR_ARGS
 
 
 def init(
@@ -85,19 +85,19 @@ def init(
         db = raylite.connect("shop", create=True)
         ```
     """
-    check_not_in_function_process()
+    forbid_inside_database_call()
     if process.is_forked:
-        raise NotAllowed(*FORKED_ERROR_ARGS)
+        raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
     path = data_directory(data_dir) if data_dir else None
     options = InitOptions(
         address, path, regions, wan, cold, hibernate, retention, setting_overrides(settings, placement)
     )
     with process.lock:
         if process.settings is not None and process.is_connected:
-            check_running_config(options.setting_overrides, process.settings.config)
+            check_settings_match_running_config(options.setting_overrides, process.settings.config)
             return
         clean_up_after_ray_shutdown()
-        if process.was_disconnected_by_ray and options == InitOptions():
+        if process.was_ended_by_ray_shutdown and options == InitOptions():
             _reconnect()
         else:
             _connect(options, address)
@@ -110,7 +110,7 @@ def _reconnect() -> None:
     try:
         _connect(process.init_options, address)
     except BaseException:
-        process.was_disconnected_by_ray = (
+        process.was_ended_by_ray_shutdown = (
             True  # otherwise a retry would start a system in the default directory
         )
         raise
@@ -118,7 +118,10 @@ def _reconnect() -> None:
 
 def _connect(options: InitOptions, address: str | None) -> None:
     """Join or start a system in the Ray cluster at `address`."""
-    path, seconds = data_directory(options.data_dir), checked_hibernate_seconds(options.hibernate_seconds)
+    path, seconds = (
+        data_directory(options.data_dir),
+        checked_hibernation_idle_seconds(options.hibernate_seconds),
+    )
     retention_seconds = retention_days_to_seconds(options.retention_days)
     names, regions = parse_regions(options.regions if options.regions is not None else DEFAULT_REGIONS)
     start_options = SystemStartOptions(
@@ -134,25 +137,25 @@ def _connect(options: InitOptions, address: str | None) -> None:
     with ExitStack() as undo:
         undo.callback(shutdown)
         ray = _connect_to_ray(address, path, options)
-        joined = ray.running_settings() or ray.start_system(path, start_options)
-        check_running_config(options.setting_overrides, joined.config)
+        joined = ray.settings_of_running_system() or ray.start_system(path, start_options)
+        check_settings_match_running_config(options.setting_overrides, joined.config)
         process.settings = joined
-        if ray.has_embedded_node:
-            shut_down_at_exit()
+        if ray.owns_local_ray_node:
+            register_shutdown_at_exit()
         undo.pop_all()
 
 
 def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> RayBackend:
     """Make Ray this process's backend, and record the options for a later reconnection."""
-    if process.ray_connected_pid not in (
+    if process.pid_that_connected_to_ray not in (
         0,
         os.getpid(),
     ):  # Ray's threads outlive `ray.shutdown()`, but not a fork
-        raise NotAllowed(*FORKED_ERROR_ARGS)
+        raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
     ray = process.backend = backends.ray_backend()
     ray.connect(address, path, options.cold_storage_location)
     postpone_ray_shutdown()
-    process.connected_pid = process.ray_connected_pid = os.getpid()
+    process.pid_that_joined_system = process.pid_that_connected_to_ray = os.getpid()
     process.init_options = options
     return ray
 
@@ -162,12 +165,12 @@ def clean_up_after_ray_shutdown() -> None:
     if process.settings is not None and not process.is_connected:
         backends.ray_backend().keep_ray_connected_on_close()  # a newer connection to Ray belongs to the program
         shutdown()
-        process.was_disconnected_by_ray = True
+        process.was_ended_by_ray_shutdown = True
 
 
 def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: str | None) -> dict[str, Any]:
     """Return the settings that were passed to `raylite.init` or `raylite.local`, which override the defaults."""
-    overrides: dict[str, Any] = checked_overrides(settings)
+    overrides: dict[str, Any] = validate_setting_overrides(settings)
     if placement is not None:
         overrides["placement"] = PlacementMode.parse(placement).value
     return overrides
@@ -175,32 +178,34 @@ def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: st
 
 def join_running_system(data_dir: str | os.PathLike[str] | None = None) -> None:
     """Join the system that runs for this data directory or at `RAY_ADDRESS`. Raise `Unreachable` if none is running."""
-    _join_system_at_path(data_directory(data_dir), use_current=False)
+    _join_system_by_data_dir(data_directory(data_dir), use_current=False)
 
 
-def join_system_of_handle(data_dir: str) -> None:
+def join_system_of_unpickled_handle(data_dir: str) -> None:
     """Connect this process to the running raylite system that an unpickled database handle belongs to.
 
     A Ray connection that this process already has may be used.
     """
-    _join_system_at_path(Path(data_dir), use_current=True)
+    _join_system_by_data_dir(Path(data_dir), use_current=True)
 
 
-def check_not_in_function_process() -> None:
+def forbid_inside_database_call() -> None:
     """Raise `NotAllowed` if this is a child process that runs users' functions for `Database.call`."""
-    if FUNCTION_PROCESS_ENV_VAR in os.environ:
-        raise NotAllowed(*CONNECT_IN_FUNCTION_ERROR_ARGS)
+    if IS_USER_FUNCTION_PROCESS_ENV_VAR in os.environ:
+        raise NotAllowed(*NESTED_CONNECTION_ERROR_ARGS)
 
 
-def _join_system_at_path(path: Path, *, use_current: bool) -> None:
-    check_not_in_function_process()
+def _join_system_by_data_dir(path: Path, *, use_current: bool) -> None:
+    forbid_inside_database_call()
     with process.lock, ExitStack() as undo:
         if process.is_connected:
             return
         clean_up_after_ray_shutdown()
         undo.callback(shutdown)
         if backends.ray_backend().can_join_cluster(path, use_current=use_current):
-            process.settings = _connect_to_ray(None, path, InitOptions(data_dir=path)).running_settings()
+            process.settings = _connect_to_ray(
+                None, path, InitOptions(data_dir=path)
+            ).settings_of_running_system()
         if process.settings is None:
             raise Unreachable(
                 f"data directory {path}", "raylite is not running", "Start it with `raylite up`."
@@ -208,7 +213,7 @@ def _join_system_at_path(path: Path, *, use_current: bool) -> None:
         undo.pop_all()
 
 
-def shut_down_at_exit() -> None:
+def register_shutdown_at_exit() -> None:
     """Register `shutdown` to run at interpreter exit, after all non-daemon threads have ended.
 
     `atexit` runs the newest handler first. Calling this function again after a Ray node has started
@@ -255,11 +260,11 @@ def _disconnect() -> None:
         process.settings = None
         if process.backend is not None:
             process.backend.close()
-            process.backend = process.local = None
+            process.backend = process.in_process_backend = None
         if process.temporary_directory is not None:
             _remove_directory(process.temporary_directory)
             process.temporary_directory = None
-        process.connected_pid, process.was_disconnected_by_ray = 0, False
+        process.pid_that_joined_system, process.was_ended_by_ray_shutdown = 0, False
 
 
 def _remove_directory(folder: Path) -> None:
@@ -278,7 +283,7 @@ async def system_settings_async() -> Settings:
     """Return the system's settings. If the process is not connected yet, connect first on a worker thread."""
     joined = process.settings
     if joined is None or process.is_forked or not process.is_connected:
-        return await to_daemon_thread(settings)
+        return await run_in_daemon_thread(settings)
     return joined
 
 
@@ -289,6 +294,6 @@ def settings() -> Settings:
     return process.settings
 
 
-def is_local() -> bool:
+def uses_in_process_system() -> bool:
     """Return whether this process uses an in-process system that `raylite.local` started."""
-    return process.local is not None
+    return process.in_process_backend is not None

@@ -38,35 +38,35 @@ class ProcessConnection:
     """The state of this process's connection to a raylite system.
 
     Attributes:
-        connected_pid: The id of the process that connected, or 0 after `shutdown`.
-        ray_connected_pid: The id of the process that has connected to Ray, even if it has disconnected since, or 0.
+        pid_that_joined_system: The id of the process that connected, or 0 after `shutdown`.
+        pid_that_connected_to_ray: The id of the process that has connected to Ray, even if it has disconnected since, or 0.
         init_options: The arguments of the `init` call that connected.
-        was_disconnected_by_ray: Whether `ray.shutdown()` ended an earlier connection, and `shutdown` was not called
+        was_ended_by_ray_shutdown: Whether `ray.shutdown()` ended an earlier connection, and `shutdown` was not called
             since.
         lock: Held while the process connects or disconnects.
         settings: The system's settings, or None if the process is not connected.
         backend: The connection to the system. It is set from the first attempt to connect until `shutdown`.
-        local: The same object as `backend` if the system runs inside this process, otherwise None.
+        in_process_backend: The same object as `backend` if the system runs inside this process, otherwise None.
         temporary_directory: The directory to delete when the local system stops.
         runtimes_by_event_loop: The routing table and connections of each event loop. Each connection to a system has a
             new dict.
     """
 
     def __init__(self) -> None:
-        self.connected_pid = self.ray_connected_pid = 0
+        self.pid_that_joined_system = self.pid_that_connected_to_ray = 0
         self.init_options = InitOptions()
-        self.was_disconnected_by_ray = False
+        self.was_ended_by_ray_shutdown = False
         self.lock = threading.RLock()
         self.settings: Settings | None = None
         self.backend: ClusterBackend | None = None
-        self.local: LocalBackend | None = None
+        self.in_process_backend: LocalBackend | None = None
         self.temporary_directory: Path | None = None
         self.runtimes_by_event_loop: dict[asyncio.AbstractEventLoop, Runtime] = {}
 
     @property
     def is_forked(self) -> bool:
         """Whether this state was inherited through `fork`, which copies neither Ray's threads nor raylite's."""
-        return self.connected_pid not in (0, os.getpid())
+        return self.pid_that_joined_system not in (0, os.getpid())
 
     @property
     def is_connected(self) -> bool:
@@ -91,9 +91,9 @@ class ProcessConnection:
             # This loop ended without closing its generators, so the garbage collector must close its sockets.
             if known.is_closed():
                 runtimes.pop(known, None)
-        streams = self.local is not None or os.environ.get("RAYLITE_CALLS", "stream") != "ray"
+        streams = self.in_process_backend is not None or os.environ.get("RAYLITE_CALLS", "stream") != "ray"
         runtime = runtimes[loop] = Runtime(
-            joined, streams=streams, peers=self.peers, is_local=self.local is not None
+            joined, streams=streams, peers=self.peers, is_local=self.in_process_backend is not None
         )
         await runtime.close_when_loop_ends(partial(runtimes.pop, loop, None))
         return runtime

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 
 from raylite.policies.errors import InvalidName
-from raylite.policies.system import NO_REGION, Settings
+from raylite.policies.system import REGION_OF_UNLABELLED_NODES, Settings
 from raylite.router import backends
 
 
@@ -16,7 +16,7 @@ def node_region(default: str) -> str:
 
 def default_region(settings: Settings) -> str:
     """Return the region of a client whose node has no region label: the first simulated region, if there is one."""
-    return next(iter(settings.virtual), NO_REGION)
+    return next(iter(settings.virtual), REGION_OF_UNLABELLED_NODES)
 
 
 async def check_region(settings: Settings, region: str) -> None:

@@ -16,7 +16,7 @@ from raylite.policies.errors import (
     TransactionLost,
 )
 from raylite.policies.query import Answer, Mode, Statement
-from raylite.router.client.deprecated import translate_answer_arguments
+from raylite.router.client.deprecated import query_mode_from_deprecated_args
 from raylite.router.client.statements import AsyncQueries, AsyncStatement, run_batch
 from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.parameters import build_validated_statement, validate_batch_size
@@ -134,7 +134,7 @@ class AsyncSession(AsyncDatabaseOrSession):
 
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
-        mode = translate_answer_arguments(mode, together, after, self.see)
+        mode = query_mode_from_deprecated_args(mode, together, after, self.see)
         return (await self._asker.run_query(mode, validate_batch_size(texts), timeout)).answer
 
     def transaction(self) -> AsyncTransaction:
@@ -174,7 +174,7 @@ class AsyncTransaction(AsyncQueries):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self.is_over:
-            self._asker.raise_if_error_hides_commit(error)
+            self._asker.raise_if_failed_after_commit(error)
         elif kind is None:
             await self.commit()
         else:

@@ -12,7 +12,7 @@ from raylite.policies.query import InternalSqlText, Mode, Value
 from raylite.policies.query import Statement as SqlStatement
 from raylite.router.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.router.execution.conversion import Bindable, type_name
-from raylite.router.execution.cursors import AsyncRowStream, open_row_stream, with_cursor_request
+from raylite.router.execution.cursors import AsyncRowStream, open_row_stream, with_server_cursor_enabled
 from raylite.router.execution.parameters import (
     Parameters,
     bind_statement,
@@ -32,7 +32,7 @@ from raylite.router.execution.results import (
     rows_as_lists,
 )
 from raylite.router.features.live.queries import AsyncLiveQuery
-from raylite.router.features.vectors.search import build_search_statement, translating_search_errors
+from raylite.router.features.vectors.search import build_search_statement, translate_vector_search_errors
 from raylite.router.query.write import WritePermit
 
 
@@ -108,7 +108,7 @@ class AsyncStatement:
 
     def batched(self) -> AsyncStatement:
         """Internal: return a copy of the statement whose response holds only the first batch of rows."""
-        return AsyncStatement(self._asker, with_cursor_request(self._text))
+        return AsyncStatement(self._asker, with_server_cursor_enabled(self._text))
 
     def text_for(self, database_id: str) -> SqlStatement:
         """Internal: return the SQL and values to send. Raise `ParameterError` if `database_id` is another database."""
@@ -162,7 +162,7 @@ class AsyncQueries:
     ) -> Result:
         """Return the `k` rows whose vectors are nearest to a vector. See `Database.vector_search`."""
         text = build_search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
-        with translating_search_errors(table, column, vector):
+        with translate_vector_search_errors(table, column, vector):
             return await AsyncStatement(self._asker, text).all(timeout=timeout)
 
 

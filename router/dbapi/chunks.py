@@ -24,7 +24,7 @@ _ERROR_ROW_NUMBER_PATTERN: Final = re.compile(r"\Arow (\d+): ")
 _STATEMENT_DECODER: Final = msgspec.msgpack.Decoder(Statement)
 
 
-def split_into_chunks(
+def split_executemany_rows(
     sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], bool]
 ) -> Iterator[Statement]:
     """Split rows of parameters into chunks that fit in a request, and yield a validated statement for each.
@@ -54,7 +54,7 @@ def split_into_chunks(
 
 
 @contextmanager
-def prefetch_chunks(
+def prefetch_executemany_chunks(
     statements: Iterator[Statement], *, to_end: bool
 ) -> Generator[tuple[Iterator[Statement], bool]]:
     """Prefetch `executemany` chunks. Yield an iterator over all chunks, and whether there is more than one.
@@ -66,21 +66,21 @@ def prefetch_chunks(
     if len(head) < 2 or not to_end:
         yield chain(head, statements), len(head) > 1
         return
-    with _translating_disk_errors():
+    with _translating_temp_file_errors():
         file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed below
     with file:
         sizes: list[int] = []
         for statement in statements:
             data = memoryview(msgspec.msgpack.encode(statement))
             sizes.append(len(data))
-            with _translating_disk_errors():
+            with _translating_temp_file_errors():
                 while data:
                     data = data[file.write(data) :]
         file.seek(0)
 
         def stored() -> Iterator[Statement]:
             for size in sizes:
-                with _translating_disk_errors():
+                with _translating_temp_file_errors():
                     encoded = file.read(size)
                 yield _STATEMENT_DECODER.decode(encoded)
 
@@ -100,7 +100,7 @@ def offset_row_numbers_in_errors(done: int) -> Generator[None]:
         raise
 
 
-def add_applied_rows_to_error(error: errors.Error, done: int) -> None:
+def add_applied_row_count_to_error(error: errors.Error, done: int) -> None:
     """Add to an `executemany` error that the changes of the first `done` rows remain in the open transaction.
 
     The error is left unchanged if the transaction was rolled back.
@@ -127,7 +127,7 @@ def _row_size_bytes(row: tuple[Value, ...]) -> int:
 
 
 @contextmanager
-def _translating_disk_errors() -> Generator[None]:
+def _translating_temp_file_errors() -> Generator[None]:
     try:
         yield
     except OSError as error:

@@ -23,13 +23,13 @@ from raylite.policies.sql.tokens import first_word, is_empty_sql, statement_keyw
 from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.chunks import (
-    add_applied_rows_to_error,
+    add_applied_row_count_to_error,
     offset_row_numbers_in_errors,
-    prefetch_chunks,
-    split_into_chunks,
+    prefetch_executemany_chunks,
+    split_executemany_rows,
 )
 from raylite.router.dbapi.control import (
-    check_single_control_statement,
+    check_single_transaction_command,
     leading_sql_words,
     normalize_isolation_level,
     savepoint_name,
@@ -41,7 +41,7 @@ from raylite.router.dbapi.row import RowFactory, row_factory
 from raylite.router.dbapi.seen import Seen
 from raylite.router.dbapi.uncommitted import UncommittedWrites
 from raylite.router.execution.background import background
-from raylite.router.execution.cursors import RowBatch, ServerCursorReader, with_cursor_request
+from raylite.router.execution.cursors import RowBatch, ServerCursorReader, with_server_cursor_enabled
 from raylite.router.execution.json_encoding import NotJsonEncodable
 from raylite.router.execution.parameters import build_validated_statement
 from raylite.router.query.router import Router
@@ -54,7 +54,7 @@ DEFAULT_TIMEOUT = float(f"{DEFAULT_CONFIG.query_seconds}")
 It is compared by identity, to distinguish it from an explicit `timeout=30.0`.
 """
 _MIN_TIMEOUT_SECONDS: Final = 1.0
-_COMMIT_FAILED_MESSAGE: Final = (
+_PREVIOUS_COMMIT_FAILED_MESSAGE: Final = (
     "the previous commit raised an error, so this call was not run. Call rollback() to continue"
 )
 _BUILT_IN_SQL_FUNCTIONS: Final = frozenset(("regexp", "percentile", "uuid4"))
@@ -64,7 +64,7 @@ _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
 
 
 ColumnDescription = tuple[str, None, None, None, None, None, None]
-_ROWCOUNT_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"))
+_KEYWORDS_THAT_SET_ROWCOUNT: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"))
 
 
 class Cursor(NotJsonEncodable):
@@ -301,7 +301,7 @@ class Cursor(NotJsonEncodable):
         self._rows = rows.rows
         if rows.columns:
             self.description = tuple((name, None, None, None, None, None, None) for name in rows.columns)
-        if wrote and first_word(sql) in _ROWCOUNT_KEYWORDS:
+        if wrote and first_word(sql) in _KEYWORDS_THAT_SET_ROWCOUNT:
             self.rowcount = rows.meta.own_changes
         if wrote and statement_keyword(sql) in ("INSERT", "REPLACE"):
             self.lastrowid = rows.meta.last_row_id
@@ -348,9 +348,9 @@ class Connection:
         "_closed",
         "_commit_error",
         "_commit_lock",
+        "_handled_in_doubt_write_count",
         "_isolation_level",
-        "_last_seen_unknown_outcome_count",
-        "_last_transaction_request_token",
+        "_latest_request_in_transaction",
         "_pragma_settings",
         "_row_factory",
         "_savepoints",
@@ -377,13 +377,13 @@ class Connection:
         self.timeout, self.total_changes = max(resolve_timeout(session, timeout), _MIN_TIMEOUT_SECONDS), 0
         self.text_factory: Callable[[bytes], Any] = str
         self._session, self._shared_bookmark = session, seen or Seen()
-        self._last_seen_unknown_outcome_count = 0
+        self._handled_in_doubt_write_count = 0
         self._closed = False
         self._commit_error: BaseException | None = None
         self.is_current = False
         self._pragma_settings = PragmaSettings()
         self._server_cursors: weakref.WeakSet[ServerCursorReader] = weakref.WeakSet()
-        self._last_transaction_request_token: object = None
+        self._latest_request_in_transaction: object = None
         self._transaction: Transaction | None = None
         self._transaction_lock, self._commit_lock = threading.RLock(), threading.RLock()
         self._uncommitted_writes = UncommittedWrites()
@@ -654,12 +654,14 @@ class Connection:
         if is_empty_sql(sql):
             return build_client_side_result(), False, None
         words = leading_sql_words(sql)
-        rows = self._run_transaction_control(text, words) or self._run_pragma(sql)
+        rows = self._run_transaction_control(text, words) or self._run_client_side_pragma(sql)
         if rows is not None:
             return rows, False, None
         answer, later = (
             self._run_statements(
-                [text if words[0] in _WRITE_KEYWORDS else with_cursor_request(text)], Mode.RUN, words[0]
+                [text if words[0] in _WRITE_KEYWORDS else with_server_cursor_enabled(text)],
+                Mode.RUN,
+                words[0],
             ),
             None,
         )
@@ -683,15 +685,18 @@ class Connection:
         word = first_word(sql)
         if word == "SELECT":
             raise errors.ProgrammingError("executemany() can only execute DML statements")
-        texts = split_into_chunks(sql, rows, lambda: self._transaction is not None)
+        texts = split_executemany_rows(sql, rows, lambda: self._transaction is not None)
         if self._transaction is not None:
-            return self._run_chunks(texts, word)
-        with prefetch_chunks(texts, to_end=not isinstance(rows, list | tuple)) as (texts, are_several):
+            return self._run_executemany_chunks(texts, word)
+        with prefetch_executemany_chunks(texts, to_end=not isinstance(rows, list | tuple)) as (
+            texts,
+            are_several,
+        ):
             if not are_several or self.in_transaction or self._should_begin_transaction(word):
-                return self._run_chunks(texts, word)
-            return self._run_chunks_in_own_transaction(texts, word)
+                return self._run_executemany_chunks(texts, word)
+            return self._executemany_in_own_transaction(texts, word)
 
-    def _run_chunks_in_own_transaction(self, texts: Iterator[Statement], word: str) -> int:
+    def _executemany_in_own_transaction(self, texts: Iterator[Statement], word: str) -> int:
         """Run all chunks of an `executemany` in a private transaction, and commit it.
 
         Other threads do not share that transaction, because its rollback would undo their writes.
@@ -700,11 +705,13 @@ class Connection:
         private._pragma_settings = self._pragma_settings
         with private:
             private.run_one("BEGIN", ())
-            changes = private._run_chunks(texts, word, keeps_earlier=False)
+            changes = private._run_executemany_chunks(texts, word, keeps_earlier=False)
         self.total_changes += private.total_changes
         return changes
 
-    def _run_chunks(self, texts: Iterator[Statement], word: str, *, keeps_earlier: bool = True) -> int:
+    def _run_executemany_chunks(
+        self, texts: Iterator[Statement], word: str, *, keeps_earlier: bool = True
+    ) -> int:
         done = changes = 0
         try:
             for text in texts:
@@ -714,7 +721,7 @@ class Connection:
                 done += len(text.rows)
         except errors.Error as error:
             if done and keeps_earlier and self._transaction is not None:
-                add_applied_rows_to_error(error, done)
+                add_applied_row_count_to_error(error, done)
             raise
         return changes
 
@@ -751,7 +758,7 @@ class Connection:
                     uncommitted = False
         except errors.Error as error:
             if committed:
-                raise errors.partly_applied_error(error) from error.__cause__
+                raise errors.partly_committed_script_error(error) from error.__cause__
             raise
         finally:
             self._isolation_level = level
@@ -767,7 +774,7 @@ class Connection:
         if self._commit_error is not None:
             unknown = getattr(self._commit_error, "may_have_applied", True)
             raise errors.OperationalError(
-                _COMMIT_FAILED_MESSAGE, may_have_applied=unknown
+                _PREVIOUS_COMMIT_FAILED_MESSAGE, may_have_applied=unknown
             ) from self._commit_error
         self._commit()
 
@@ -787,16 +794,16 @@ class Connection:
                 self._commit_open_transaction(end)
             return
         with self._transaction_lock:
-            if since is not None and self._last_transaction_request_token is not since:
+            if since is not None and self._latest_request_in_transaction is not since:
                 return
-            transaction, self._commit_error = self._detach_transaction(), None
+            transaction, self._commit_error = self._take_and_clear_transaction(), None
         if transaction is not None:
             with errors.translating_errors():
                 end(transaction)
 
     def _commit_open_transaction(self, end: Callable[[Transaction], object]) -> None:
         with self._transaction_lock:
-            transaction = self._detach_transaction()
+            transaction = self._take_and_clear_transaction()
         if transaction is None:
             return
         try:
@@ -806,7 +813,7 @@ class Connection:
             self._commit_error = error
             raise
 
-    def _detach_transaction(self) -> Transaction | None:
+    def _take_and_clear_transaction(self) -> Transaction | None:
         transaction, self._transaction = self._transaction, None
         self._savepoints.clear()
         self._uncommitted_writes.clear()
@@ -819,7 +826,7 @@ class Connection:
         This applies only to a connection that was opened with `consistency="first-primary"`.
         """
         if self.is_current:
-            self._last_seen_unknown_outcome_count = -1
+            self._handled_in_doubt_write_count = -1
 
     @contextmanager
     def _updating_shared_bookmark(self) -> Generator[None]:
@@ -841,7 +848,7 @@ class Connection:
         first, begins = words[0], self._transaction is None and self._autocommit is not False
         ends = first in ("COMMIT", "END") or (first == "ROLLBACK" and "TO" not in words)
         if first == "BEGIN" or ends:
-            check_single_control_statement(text.sql, first)
+            check_single_transaction_command(text.sql, first)
         if first == "BEGIN":
             if self._transaction is not None:
                 raise errors.OperationalError("cannot start a transaction within a transaction")
@@ -867,7 +874,7 @@ class Connection:
             return None
         return build_client_side_result()
 
-    def _run_pragma(self, sql: str) -> Rows | None:
+    def _run_client_side_pragma(self, sql: str) -> Rows | None:
         """Run a PRAGMA that the client handles without asking the server. Return None for any other statement."""
         pragma = parse_if_pragma(sql)
         if pragma is None:
@@ -900,20 +907,22 @@ class Connection:
             texts = [msgspec.structs.replace(one, raw_text=True) for one in texts]
         with self._commit_lock:  # wait for another thread's commit, so that this query sees its writes
             if isinstance(self._commit_error, errors.IntegrityError):
-                raise errors.OperationalError(_COMMIT_FAILED_MESSAGE) from self._commit_error
+                raise errors.OperationalError(_PREVIOUS_COMMIT_FAILED_MESSAGE) from self._commit_error
             self._commit_error = None
             alone = self._transaction is None and not self._should_begin_transaction(word)
         seen, unsure = self._shared_bookmark.bookmark, self._shared_bookmark.unsure
         with self._updating_shared_bookmark():
             if seen > self.bookmark:
                 self._session.see(seen)
-            if unsure != self._last_seen_unknown_outcome_count:
+            if unsure != self._handled_in_doubt_write_count:
                 self._session.see(FIRST_PRIMARY)
-            if alone and (not self._pragma_settings.override_sql_by_pragma or word in ("SELECT", "VACUUM")):
+            if alone and (
+                not self._pragma_settings.changed_pragma_sql_by_name or word in ("SELECT", "VACUUM")
+            ):
                 answer = self._session.answer(texts, mode=mode, timeout=self.timeout)
             else:
                 answer = self._run_in_transaction(texts, mode, word)
-        self._last_seen_unknown_outcome_count = unsure
+        self._handled_in_doubt_write_count = unsure
         self.total_changes += sum(one.meta.changes for one in answer.results)
         return answer
 
@@ -930,8 +939,8 @@ class Connection:
                 transaction = self._session.transaction()
             if not is_own:
                 self._transaction = transaction
-            self._last_transaction_request_token = mine = object()
-            settings = [*self._pragma_settings.override_sql_by_pragma.values()] if is_new else []
+            self._latest_request_in_transaction = mine = object()
+            settings = [*self._pragma_settings.changed_pragma_sql_by_name.values()] if is_new else []
         try:
             for text in settings:
                 transaction.answer([Statement(text)], mode=Mode.RUN, timeout=self.timeout)

@@ -31,7 +31,7 @@ def leading_sql_words(sql: str) -> list[str]:
     return [one.upper() for one in found.groups(default="")]
 
 
-def check_single_control_statement(sql: str, keyword: str) -> None:
+def check_single_transaction_command(sql: str, keyword: str) -> None:
     """Raise `ProgrammingError` unless the text is nothing but one BEGIN, COMMIT or ROLLBACK."""
     if not _TRANSACTION_CONTROL_PATTERN.fullmatch(sql):
         raise errors.ProgrammingError(

@@ -110,7 +110,7 @@ _DBAPI_ERROR_CLASSES: Final[tuple[tuple[type[own.Error], type[Error]], ...]] = (
 """The DB-API class for each raylite error class. The first match wins, and the default is `OperationalError`."""
 
 _SQLITE_TOOBIG, _SQLITE_MISMATCH = 18, 20
-_CLASS_BY_RESULT_CODE: Final[dict[int, type[Error]]] = {
+_ERROR_CLASS_BY_SQLITE_CODE: Final[dict[int, type[Error]]] = {
     _SQLITE_TOOBIG: DataError,
     _SQLITE_MISMATCH: IntegrityError,
 }
@@ -127,13 +127,13 @@ def to_dbapi_error(error: own.Error) -> Error:
         (kind for theirs, kind in _DBAPI_ERROR_CLASSES if issubclass(known, theirs)), OperationalError
     )
     if kind is OperationalError:
-        kind = _CLASS_BY_RESULT_CODE.get(code & 0xFF, kind)
+        kind = _ERROR_CLASS_BY_SQLITE_CODE.get(code & 0xFF, kind)
     # Programs take the column's name out of this text.
     text = error.message if isinstance(error, own.ConstraintError) else str(error)
     return kind(text, code, error.may_have_applied)
 
 
-def partly_applied_error(error: Error) -> Error:
+def partly_committed_script_error(error: Error) -> Error:
     """Return the error for a script that failed after some of its statements were committed."""
     cause = error.__cause__.summary if isinstance(error.__cause__, own.Error) else error.message
     partly = own.PartlyApplied(type(error).__name__, cause, "The script's earlier commits remain in effect.")

@@ -12,7 +12,7 @@ from raylite.policies.sql.tokens import Token, TokenKind, tokens
 from raylite.router.dbapi import errors
 
 _GLOB_WILDCARDS: Final = {"%": "*", "_": "?"}
-_LOOKAHEAD_TOKENS: Final = 8
+_MAX_TOKENS_READ_AFTER_LIKE: Final = 8
 """The number of tokens to examine after LIKE.
 
 The longest supported operand is `lower ( ? ) ESCAPE 'x'`. Two more tokens show whether `||` follows it.
@@ -38,7 +38,9 @@ def rewrite_like_to_glob(statement: Statement) -> Statement:
     for index, token in enumerate(found, 1):
         if token.text.upper() != "LIKE":
             continue
-        pattern, escape, operand_end, end = _parse_like_operand(found[index : index + _LOOKAHEAD_TOKENS])
+        pattern, escape, operand_end, end = _parse_like_operand(
+            found[index : index + _MAX_TOKENS_READ_AFTER_LIKE]
+        )
         number = numbers.get(pattern.start, len(params))
         if has_numbered or (pattern.kind is not TokenKind.STRING and number >= len(params)):
             raise _unsupported_pattern_error()

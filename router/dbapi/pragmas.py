@@ -41,12 +41,12 @@ class PragmaSettings:
     """The PRAGMA settings of one connection.
 
     Attributes:
-        override_sql_by_pragma: The PRAGMAs that start each transaction, by name. `foreign_keys` comes first.
+        changed_pragma_sql_by_name: The PRAGMAs that start each transaction, by name. `foreign_keys` comes first.
         is_like_case_sensitive: Whether `case_sensitive_like` is on.
     """
 
     def __init__(self) -> None:
-        self.override_sql_by_pragma: dict[str, str] = {}
+        self.changed_pragma_sql_by_name: dict[str, str] = {}
         self.is_like_case_sensitive = False
 
     def run(self, pragma: Pragma, *, in_transaction: bool) -> Rows | None:
@@ -59,14 +59,14 @@ class PragmaSettings:
             return Rows(("seq", "name", "file"), [(0, "main", "")], _EMPTY_STATEMENT_META)
         if name == FOREIGN_KEYS_PRAGMA:
             if value is None:
-                return build_client_side_result(name, int(name not in self.override_sql_by_pragma))
+                return build_client_side_result(name, int(name not in self.changed_pragma_sql_by_name))
             if not in_transaction:  # SQLite ignores it in a transaction
-                self._set_pragma_override(name, "" if is_pragma_value_on(value) else f"PRAGMA {name}=OFF")
+                self._record_changed_pragma(name, "" if is_pragma_value_on(value) else f"PRAGMA {name}=OFF")
             return build_client_side_result()
         if name in _BOOLEAN_PRAGMAS:
             if value is None:
-                return build_client_side_result(name, int(name in self.override_sql_by_pragma))
-            self._set_pragma_override(name, f"PRAGMA {name} = ON" if is_pragma_value_on(value) else "")
+                return build_client_side_result(name, int(name in self.changed_pragma_sql_by_name))
+            self._record_changed_pragma(name, f"PRAGMA {name} = ON" if is_pragma_value_on(value) else "")
             return None if in_transaction else build_client_side_result()
         if name not in _FIXED_PRAGMA_VALUES:
             return None
@@ -83,7 +83,7 @@ class PragmaSettings:
             name == FOREIGN_KEYS_PRAGMA
             and value is not None
             and not is_pragma_value_on(value)
-            and name not in self.override_sql_by_pragma
+            and name not in self.changed_pragma_sql_by_name
         ):
             raise errors.NotSupportedError(
                 "PRAGMA foreign_keys=OFF has no effect in a batch. Nothing was run. "
@@ -92,13 +92,13 @@ class PragmaSettings:
 
     def on_transaction_end(self) -> None:
         """Reset `defer_foreign_keys`, as SQLite does at the end of a transaction."""
-        self.override_sql_by_pragma.pop(DEFER_FOREIGN_KEYS_PRAGMA, None)
+        self.changed_pragma_sql_by_name.pop(DEFER_FOREIGN_KEYS_PRAGMA, None)
 
-    def _set_pragma_override(self, name: str, sql: str) -> None:
+    def _record_changed_pragma(self, name: str, sql: str) -> None:
         """Store the SQL that applies a changed PRAGMA at the start of each transaction. An empty `sql` removes it."""
-        changed = {**self.override_sql_by_pragma, name: sql}
+        changed = {**self.changed_pragma_sql_by_name, name: sql}
         names = sorted(changed, key=lambda one: one != FOREIGN_KEYS_PRAGMA)
-        self.override_sql_by_pragma = {one: changed[one] for one in names if changed[one]}
+        self.changed_pragma_sql_by_name = {one: changed[one] for one in names if changed[one]}
 
 
 def parse_if_pragma(sql: str) -> Pragma | None:

@@ -229,8 +229,8 @@ class _AsyncConnection(dbapi.Connection):
     def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         return _run_on_thread(self._thread, super()._run_statements, texts, mode, word)
 
-    def _run_chunks_in_own_transaction(self, texts: Iterator[Statement], word: str) -> int:
-        return _run_on_thread(self._thread, super()._run_chunks_in_own_transaction, texts, word)
+    def _executemany_in_own_transaction(self, texts: Iterator[Statement], word: str) -> int:
+        return _run_on_thread(self._thread, super()._executemany_in_own_transaction, texts, word)
 
     def next_batch(self, later: ServerCursorReader) -> RowBatch:
         """Fetch the next rows of a large result on the connection's thread."""

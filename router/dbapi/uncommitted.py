@@ -20,22 +20,22 @@ class UncommittedWrites:
 
     def __init__(self) -> None:
         self._connect_call_location = _caller_location()
-        self._warning_finalizer: weakref.finalize[[str, int], UncommittedWrites] | None = None
+        self._discard_warning_finalizer: weakref.finalize[[str, int], UncommittedWrites] | None = None
 
     def __bool__(self) -> bool:
-        return self._warning_finalizer is not None and self._warning_finalizer.alive
+        return self._discard_warning_finalizer is not None and self._discard_warning_finalizer.alive
 
     def record_write(self) -> None:
         """Record an uncommitted write, so that garbage collection or interpreter exit emits a warning until `clear`."""
         if not self:
-            self._warning_finalizer = weakref.finalize(
+            self._discard_warning_finalizer = weakref.finalize(
                 self, _warn_discarded_writes, self._connect_call_location, os.getpid()
             )
 
     def clear(self) -> None:
         """Cancel the pending warning, because the transaction has ended."""
-        if self._warning_finalizer is not None:
-            self._warning_finalizer.detach()
+        if self._discard_warning_finalizer is not None:
+            self._discard_warning_finalizer.detach()
 
     def warn_discarded_writes(self) -> None:
         """Emit an `UncommittedWritesWarning` now."""

@@ -9,7 +9,7 @@ from raylite.policies.query import InternalSqlText, Mode, Query, Statement, Valu
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.results import (
     TimedResponse,
-    unwrap_reply,
+    response_or_raise,
 )
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
@@ -102,7 +102,7 @@ class PrimaryAsker:
             return None
         query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)
         reply = self.router.try_read_on_calling_thread(query, None, waits=True)
-        return unwrap_reply(reply) if reply else None
+        return response_or_raise(reply) if reply else None
 
     async def run_query(
         self,
@@ -114,4 +114,4 @@ class PrimaryAsker:
         """Run a query and return its response. If the caller is cancelled, a write may still take effect."""
         given = resolve_timeout_seconds(seconds, self.seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
-        return unwrap_reply(await self.router.run_query(query, permit))
+        return response_or_raise(await self.router.run_query(query, permit))

@@ -19,9 +19,9 @@ from raylite.router.execution.exit_order import register_exit_handler
 import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite.actors` must come first
 
 ResultT = TypeVar("ResultT")
-_INTERRUPT_CHECK_SECONDS = 0.5
+_CTRL_C_CHECK_INTERVAL_SECONDS = 0.5
 """The longest time that a thread blocks on a future before it wakes up, so that it can notice Ctrl-C."""
-_EXECUTOR_THREADS = min(32, (os.cpu_count() or 1) + 4)
+_EXECUTOR_THREAD_COUNT = min(32, (os.cpu_count() or 1) + 4)
 """The number of threads in the background loop's executor, which is the same as asyncio's default."""
 
 
@@ -41,7 +41,7 @@ class BackgroundLoop:
         with self._lock:
             if self._loop is None:
                 self._loop = uvloop.new_event_loop()
-                self._loop.set_default_executor(DaemonExecutor(_EXECUTOR_THREADS, "raylite"))
+                self._loop.set_default_executor(DaemonExecutor(_EXECUTOR_THREAD_COUNT, "raylite"))
                 self._thread = threading.Thread(
                     target=_run_loop, args=(self._loop,), name="raylite", daemon=True
                 )
@@ -54,7 +54,7 @@ class BackgroundLoop:
         return self._loop
 
     @property
-    def is_current_thread(self) -> bool:
+    def is_caller_on_loop_thread(self) -> bool:
         """Whether the calling thread is the loop's own thread, which would deadlock if it waited for the loop."""
         return threading.current_thread() is self._thread
 
@@ -66,7 +66,7 @@ class BackgroundLoop:
         Raises:
             OutcomeUnknown: `stop` cancelled the coroutine, or it did not finish within `seconds`.
         """
-        if self.is_current_thread:
+        if self.is_caller_on_loop_thread:
             work.close()
             raise RuntimeError(
                 "A blocking raylite method was called on raylite's background event loop, where it would deadlock. "
@@ -124,7 +124,7 @@ def _wait_for_result(answer: Future[ResultT], seconds: float) -> ResultT:
         if left <= 0:
             raise OutcomeUnknown("raylite client", f"the request did not finish within {seconds:g} s")
         with contextlib.suppress(TimeoutError):  # the coroutine's own TimeoutError is raised below
-            return answer.result(min(left, _INTERRUPT_CHECK_SECONDS))
+            return answer.result(min(left, _CTRL_C_CHECK_INTERVAL_SECONDS))
     return answer.result()
 
 

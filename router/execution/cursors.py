@@ -26,7 +26,7 @@ RowBatch = list[tuple[Value, ...]]
 _BATCH_DECODER: Final = msgspec.msgpack.Decoder(RowBatch)
 
 
-def with_cursor_request(statement: Statement) -> Statement:
+def with_server_cursor_enabled(statement: Statement) -> Statement:
     """Return a copy of the statement that asks the server to open a cursor if the result is large."""
     return msgspec.structs.replace(statement, batch_bytes=limits.CURSOR_BATCH_BYTES)
 
@@ -62,7 +62,7 @@ class ServerCursorReader:
 
     def keep_cursor_alive(self) -> None:
         """Keep the cursor open, because the program is still reading an earlier batch."""
-        self._batch_fetcher.was_recently_read = True
+        self._batch_fetcher.was_read_since_lease_renewal = True
 
     def next_batch_blocking(self) -> RowBatch:
         """Wait on the calling thread for the next batch. The router must run on the background loop."""
@@ -220,5 +220,5 @@ async def open_row_stream(
 ) -> AsyncRowStream:
     """Run a statement and return its rows in batches. `seconds` limits each batch, and None means the default."""
     batch_seconds = resolve_timeout_seconds(seconds, asker.config.query_seconds, asker.config)
-    asked = await asker.run_query(Mode.RUN, (with_cursor_request(statement),), seconds)
+    asked = await asker.run_query(Mode.RUN, (with_server_cursor_enabled(statement),), seconds)
     return AsyncRowStream(asker.router, asked, batch_seconds, asyncio.get_running_loop())

@@ -22,7 +22,7 @@ def to_pandas(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pandas.D
     library = _import_optional_library("pandas", extra="pandas")
     series = {}
     for position, values in enumerate(_transpose_to_columns(names, rows)):
-        kind = _common_type(values)
+        kind = _lossless_column_type(values)
         dtypes = {int: "Int64" if None in values else "int64", float: "float64", str: None}
         series[position] = library.Series(values, dtype=dtypes.get(kind, object))
     frame: pandas.DataFrame = library.DataFrame(series).set_axis(list(names), axis="columns")
@@ -41,7 +41,7 @@ def to_arrow(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pyarrow.T
     }
     arrays = []
     for name, values in zip(names, _transpose_to_columns(names, rows), strict=True):
-        kind = _common_type(values)
+        kind = _lossless_column_type(values)
         if kind is object:
             found = " and ".join(sorted(_SQLITE_TYPE_NAMES[one] for one in _non_null_types(values)))
             raise TypeError(
@@ -61,7 +61,7 @@ def _non_null_types(values: list[Value]) -> set[type]:
     return set(map(type, values)) - {type(None)}
 
 
-def _common_type(values: list[Value]) -> type:
+def _lossless_column_type(values: list[Value]) -> type:
     """Return the type that holds all non-NULL values exactly: `NoneType` if there is no value, `object` for a mix."""
     types = _non_null_types(values)
     if types == {int, float} and all(

@@ -11,7 +11,7 @@ from typing import Final, NoReturn, TypeVar
 
 StructT = TypeVar("StructT")
 
-_dataclass_decorator: Final = dataclasses.dataclass(init=False, repr=False, eq=False, match_args=False)
+_mark_as_dataclass: Final = dataclasses.dataclass(init=False, repr=False, eq=False, match_args=False)
 
 
 def make_json_encodable(cls: type[StructT]) -> type[StructT]:
@@ -19,7 +19,7 @@ def make_json_encodable(cls: type[StructT]) -> type[StructT]:
 
     Its methods stay unchanged.
     """
-    return _dataclass_decorator(cls)
+    return _mark_as_dataclass(cls)
 
 
 class _RaisingFieldDescriptor:
@@ -39,7 +39,7 @@ class _NotEncodableError(TypeError, AttributeError):
     """
 
 
-@_dataclass_decorator
+@_mark_as_dataclass
 class NotJsonEncodable:
     """A base class that makes the JSON encoders of web frameworks reject an iterator.
 

@@ -10,10 +10,10 @@ from raylite.policies.query import Value
 
 _TEXT_PREVIEW_ROWS: Final = 3
 _TEXT_PREVIEW_COLUMNS: Final = 8
-_TEXT_CELL_CHARACTERS: Final = 24
+_MAX_TEXT_CELL_CHARACTERS: Final = 24
 _HTML_PREVIEW_ROWS: Final = 20
 _HTML_PREVIEW_COLUMNS: Final = 50
-_HTML_CELL_CHARACTERS: Final = 200
+_MAX_HTML_CELL_CHARACTERS: Final = 200
 
 ResultRows = Sequence[Sequence[Value]]
 
@@ -21,17 +21,17 @@ ResultRows = Sequence[Sequence[Value]]
 def format_text_preview(columns: Sequence[str], rows: ResultRows, changes: int) -> str:
     """Format a result's size, first columns and first rows as one line of text."""
     if not columns:
-        return _describe_size(columns, rows, changes)
+        return _describe_row_and_change_counts(columns, rows, changes)
     shown = [_format_text_row(row) for row in rows[:_TEXT_PREVIEW_ROWS]] + ["..."] * (
         len(rows) > _TEXT_PREVIEW_ROWS
     )
-    head = f"{_describe_size(columns, rows, changes)}, columns {_format_text_row(columns)}"
+    head = f"{_describe_row_and_change_counts(columns, rows, changes)}, columns {_format_text_row(columns)}"
     return f"{head}: {', '.join(shown)}" if shown else head
 
 
 def format_html_preview(columns: Sequence[str], rows: ResultRows, changes: int) -> str:
     """Return a table of the first rows for a notebook, and the size of the result."""
-    size = _describe_size(columns, rows, changes)
+    size = _describe_row_and_change_counts(columns, rows, changes)
     if not columns:
         return f"<p>{size}</p>"
     if len(rows) > _HTML_PREVIEW_ROWS:
@@ -44,7 +44,7 @@ def format_html_preview(columns: Sequence[str], rows: ResultRows, changes: int) 
     )
 
 
-def _describe_size(columns: Sequence[str], rows: ResultRows, changes: int) -> str:
+def _describe_row_and_change_counts(columns: Sequence[str], rows: ResultRows, changes: int) -> str:
     if not columns:
         return _count_with_noun(changes, "change")
     return _count_with_noun(len(rows), "row") + (
@@ -64,8 +64,8 @@ def _format_text_row(row: Sequence[Value]) -> str:
 
 
 def _format_text_cell(value: Value) -> str:
-    if isinstance(value, str | bytes) and len(value) > _TEXT_CELL_CHARACTERS:
-        return f"{value[:_TEXT_CELL_CHARACTERS]!r}..."
+    if isinstance(value, str | bytes) and len(value) > _MAX_TEXT_CELL_CHARACTERS:
+        return f"{value[:_MAX_TEXT_CELL_CHARACTERS]!r}..."
     return repr(value)
 
 
@@ -82,7 +82,7 @@ def _format_html_cell(value: Value) -> str:
             return "<i>NULL</i>"
         case bytes():
             return f"<i>{_count_with_noun(len(value), 'byte')}</i>"
-        case str() if len(value) > _HTML_CELL_CHARACTERS:
-            return f"{escape(value[:_HTML_CELL_CHARACTERS])}…"
+        case str() if len(value) > _MAX_HTML_CELL_CHARACTERS:
+            return f"{escape(value[:_MAX_HTML_CELL_CHARACTERS])}…"
         case _:
             return escape(str(value))

@@ -35,7 +35,7 @@ class Record(tuple[Value, ...]):
 
 
 @lru_cache(_RECORD_CLASS_CACHE_SIZE)
-def record_class(columns: tuple[str, ...]) -> type[Record]:
+def record_class_for_columns(columns: tuple[str, ...]) -> type[Record]:
     """Return the class for rows with these columns. The class holds the names, so a row is as small as a tuple."""
     positions = {name: position for position, name in enumerate(columns)}
     return type(
@@ -44,4 +44,4 @@ def record_class(columns: tuple[str, ...]) -> type[Record]:
 
 
 def _record(columns: tuple[str, ...], values: tuple[Value, ...]) -> Record:
-    return record_class(columns)(values)
+    return record_class_for_columns(columns)(values)

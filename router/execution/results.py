@@ -12,7 +12,7 @@ from raylite.policies.errors import PartlyApplied, StatementError
 from raylite.policies.query import Answer, Rows, Value, error_from_failure
 from raylite.router.execution import frames, previews
 from raylite.router.execution.json_encoding import make_json_encodable
-from raylite.router.execution.records import Record, record_class
+from raylite.router.execution.records import Record, record_class_for_columns
 from raylite.router.query.ports import Reply
 
 if TYPE_CHECKING:
@@ -173,14 +173,14 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         return True  # programs test `if result:` to tell a result from None
 
     def __iter__(self) -> Iterator[Record]:
-        return map(record_class(self.columns), self.rows)
+        return map(record_class_for_columns(self.columns), self.rows)
 
     @overload
     def __getitem__(self, index: int) -> Record: ...
     @overload
     def __getitem__(self, index: slice) -> list[Record]: ...
     def __getitem__(self, index: int | slice) -> Record | list[Record]:
-        record = record_class(self.columns)
+        record = record_class_for_columns(self.columns)
         return [*map(record, self.rows[index])] if isinstance(index, slice) else record(self.rows[index])
 
     def __repr__(self) -> str:
@@ -278,7 +278,7 @@ class TimedResponse(msgspec.Struct, frozen=True):
     round_trip_ms: float
 
 
-def unwrap_reply(reply: Reply) -> TimedResponse:
+def response_or_raise(reply: Reply) -> TimedResponse:
     """Return the successful response in a `Reply`, or raise the error that the `Reply` carries."""
     if isinstance(reply.answer, Answer):
         return TimedResponse(reply.answer, reply.attempts, reply.round_trip_ms)

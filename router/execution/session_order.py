@@ -26,7 +26,7 @@ from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import (
     TimedResponse,
-    unwrap_reply,
+    response_or_raise,
 )
 from raylite.router.execution.session_lock import SessionLock
 from raylite.router.query.ports import Reply
@@ -108,7 +108,7 @@ class SessionAsker:
             reply = self.router.try_read_on_calling_thread(query, state.bookmark, waits=seconds > 0)
             if reply is not None:
                 self.advance_bookmark(reply.answer.bookmark)
-            return None if reply is None or self._foreign else unwrap_reply(reply)
+            return None if reply is None or self._foreign else response_or_raise(reply)
         finally:
             self._lock.release()
 
@@ -128,7 +128,7 @@ class SessionAsker:
         read = self.try_read_on_calling_thread(mode, statements, 0.0)
         if read is not None:
             return read
-        return unwrap_reply(await self.run_in_session_order(Query, mode, statements, left, permit))
+        return response_or_raise(await self.run_in_session_order(Query, mode, statements, left, permit))
 
     async def run_in_session_order(
         self,
@@ -246,7 +246,7 @@ class SessionAsker:
                 if isinstance(answer, Failure):
                     failed = error_from_failure(answer)
                 elif answer.wrote and self.recalls:
-                    self.recalls = rowid_and_changes_after(request.query, answer, self.recalls)
+                    self.recalls = last_rowid_and_changes_after_query(request.query, answer, self.recalls)
             if isinstance(failed, OutcomeUnknown):
                 self.record_in_doubt_write(request.query)
             elif self.doubts:  # the caller was cancelled, but the outcome is now known
@@ -267,7 +267,9 @@ def new_session_on_same_database(asker: PrimaryAsker, state: SessionState) -> Se
     return SessionAsker(asker.router, asker.database_id, asker.seconds, state)
 
 
-def rowid_and_changes_after(query: Query, answer: Answer, before: tuple[int, int]) -> tuple[int, int]:
+def last_rowid_and_changes_after_query(
+    query: Query, answer: Answer, before: tuple[int, int]
+) -> tuple[int, int]:
     """Return the values of `last_insert_rowid()` and `changes()` after a query. See `Query.recalls`."""
     row_id, changes = before
     for statement, rows in zip(query.statements, answer.results, strict=False):

@@ -24,8 +24,8 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Mode, Query, Statement
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.execution.results import TimedResponse, unwrap_reply
-from raylite.router.execution.session_order import SessionAsker, rowid_and_changes_after
+from raylite.router.execution.results import TimedResponse, response_or_raise
+from raylite.router.execution.session_order import SessionAsker, last_rowid_and_changes_after_query
 from raylite.router.query.write import WritePermit
 
 _TRANSACTION_ID_BYTES: Final = 16
@@ -138,12 +138,15 @@ class TransactionExecutor:
                 self._send_rollback()
             self.has_ended = True
 
-    def raise_if_error_hides_commit(self, raised: BaseException | None) -> None:
+    def raise_if_failed_after_commit(self, raised: BaseException | None) -> None:
         """Replace an error from a transaction's `with` block if the error wrongly says that no write was applied.
 
         Raise `PartlyApplied` if the transaction has committed writes, and `OutcomeUnknown` if it may have.
         """
-        if self._has_applied_writes is False or (not_applied := find_not_applied_error(raised)) is None:
+        if (
+            self._has_applied_writes is False
+            or (not_applied := find_error_claiming_no_writes(raised)) is None
+        ):
             return
         if self._has_applied_writes is None:
             reason = (
@@ -197,10 +200,10 @@ class TransactionExecutor:
             request = self.router.start_query(self._build_next_query(mode, statements, seconds))
             reply = await request.reply
             self._session.advance_bookmark(reply.answer.bookmark)
-            asked = unwrap_reply(reply)
+            asked = response_or_raise(reply)
             self._has_applied_writes = self._is_commit_sent and asked.answer.wrote
             if asked.answer.wrote and self._session.recalls:
-                self._session.recalls = rowid_and_changes_after(
+                self._session.recalls = last_rowid_and_changes_after_query(
                     request.query, asked.answer, self._session.recalls
                 )
         except Invalid:
@@ -240,7 +243,7 @@ class TransactionExecutor:
         return asked
 
 
-def find_not_applied_error(raised: BaseException | None) -> Error | None:
+def find_error_claiming_no_writes(raised: BaseException | None) -> Error | None:
     """Return the first raylite error whose `may_have_applied` is false in an exception or exception group, or None.
 
     Such an error concerns one statement, and must not be mistaken for the outcome of a transaction that has
@@ -248,6 +251,7 @@ def find_not_applied_error(raised: BaseException | None) -> Error | None:
     """
     if isinstance(raised, BaseExceptionGroup):
         return next(
-            (found for one in raised.exceptions if (found := find_not_applied_error(one)) is not None), None
+            (found for one in raised.exceptions if (found := find_error_claiming_no_writes(one)) is not None),
+            None,
         )
     return raised if isinstance(raised, Error) and not raised.may_have_applied else None

@@ -23,24 +23,26 @@ from raylite.actors.platform.child import (
     MessageChannel,
     PipeToParent,
     clear_kill_alarm,
-    exit_child,
+    exit_child_process,
     set_kill_alarm,
 )
 from raylite.policies.config import Config
 from raylite.router.function_process.runner import FunctionRunner
 
-_EXTRA_ADDRESS_SPACE_BYTES: Final = 4 << 30
+_MEMORY_LIMIT_HEADROOM_BYTES: Final = 4 << 30
 """Address space allowed beyond the memory limit that the primary enforces. Libraries reserve more than they use."""
 
 
 def main(config_json: str, parent: PipeToParent) -> NoReturn:
     """Run the functions of `Database.call` that the primary sends, until the primary closes the socket or exits."""
     config, pid = msgspec.json.decode(config_json, type=Config), os.getpid()
-    machine.current_machine.limit_memory(config.function_memory_bytes + _EXTRA_ADDRESS_SPACE_BYTES)
+    machine.current_machine.limit_address_space_growth(
+        config.function_memory_bytes + _MEMORY_LIMIT_HEADROOM_BYTES
+    )
     channel = MessageChannel(parent, TO_PROCESS_CODEC)
     runner = FunctionRunner(channel, config)
     streams = [
-        _forwarding_text_stream(partial(runner.forward_output, is_stderr=is_stderr))
+        _text_stream_to_primary(partial(runner.forward_printed_output, is_stderr=is_stderr))
         for is_stderr in (False, True)
     ]
 
@@ -58,25 +60,25 @@ def main(config_json: str, parent: PipeToParent) -> NoReturn:
     with suppress(ConnectionError, EOFError):
         channel.send(Ready())
         runner.serve(run)
-    exit_child()
+    exit_child_process()
 
 
-class _ForwardedOutput(io.RawIOBase):
+class _PrintedOutputForwarder(io.RawIOBase):
     def __init__(self, send: Callable[[bytes], None]) -> None:
-        self._send = send
+        self._send_to_primary = send
 
     def writable(self) -> bool:
         return True
 
     def write(self, data: Any) -> int:
         with suppress(OSError):  # in a fork
-            self._send(bytes(data))
+            self._send_to_primary(bytes(data))
         return len(data)
 
     def close(self) -> None:
         """Do nothing, so that the stream stays open for the next function."""
 
 
-def _forwarding_text_stream(send: Callable[[bytes], None]) -> io.TextIOWrapper[Any]:
-    output: Any = _ForwardedOutput(send)
+def _text_stream_to_primary(send: Callable[[bytes], None]) -> io.TextIOWrapper[Any]:
+    output: Any = _PrintedOutputForwarder(send)
     return io.TextIOWrapper(output, "utf-8", "backslashreplace", write_through=True)

@@ -39,8 +39,8 @@ from raylite.router.features.calls.query_executor import FunctionQueryExecutor, 
 _MAX_EXCEPTION_MESSAGE_CHARACTERS: Final = 1000
 _MAX_TRACEBACK_CHARACTERS: Final = 8000
 _MAX_PICKLED_EXCEPTION_BYTES: Final = 1 << 20
-_MAX_CACHED_PICKLE_BYTES: Final = 256 << 10
-_INSTALL_MODULE_ADVICE: Final = (
+_MAX_CACHED_FUNCTION_PICKLE_BYTES: Final = 256 << 10
+_MISSING_MODULE_ADVICE: Final = (
     "Install the module on every node: raylite's actors do not have your job's `runtime_env`. Code from your own "
     "modules travels with the function, unless the function imports it in its body or it cannot be pickled."
 )
@@ -64,7 +64,7 @@ class FunctionTransaction(Transaction):
         self._inner.leave()
 
 
-class _LoadedFunction(NamedTuple):
+class _UnpickledFunction(NamedTuple):
     function: Callable[..., Any]
     is_async: bool
     captured_objects: CapturedObjects | None
@@ -81,10 +81,10 @@ class FunctionRunner:
     """
 
     def __init__(self, channel: MessageChannel[MessageToProcess], config: Config) -> None:
-        self._channel, self._config = channel, config
-        self._lock = threading.RLock()
-        self._function_cache: dict[bytes, _LoadedFunction] = {}
-        self._output_bytes_left = -1
+        self._channel_to_primary, self._config = channel, config
+        self._channel_lock = threading.RLock()
+        self._function_cache: dict[bytes, _UnpickledFunction] = {}
+        self._print_quota_bytes_left = -1
         self._queued_invocation: Invoke | None = None
 
     def serve(self, run: Callable[[Invoke], Finished]) -> None:
@@ -92,7 +92,7 @@ class FunctionRunner:
 
         The callback `run`, a wrapper of `FunctionRunner.run`, executes each invocation.
         """
-        while isinstance(invoke := self._queued_invocation or self._channel.receive(), Invoke):
+        while isinstance(invoke := self._queued_invocation or self._channel_to_primary.receive(), Invoke):
             self._queued_invocation, began = None, boottime()
             finished = run(invoke)
             is_usual = not (
@@ -108,7 +108,7 @@ class FunctionRunner:
                 finished = msgspec.structs.replace(finished, starts_next_call=True)
             else:
                 self._queued_invocation = None  # the primary may end the group
-            self._channel.send(finished)
+            self._channel_to_primary.send(finished)
             del invoke, finished  # they may be large, and the next call far off
 
     def run(self, invoke: Invoke) -> Finished:
@@ -116,13 +116,13 @@ class FunctionRunner:
         asker = FunctionQueryExecutor(
             invoke.database, invoke.database_id, invoke.session_counters, self._config, self._query_primary
         )
-        self._output_bytes_left = limits.CALL_OUTPUT_BYTES
+        self._print_quota_bytes_left = limits.CALL_OUTPUT_BYTES
         try:
             try:
                 pickled = self._call_function(invoke, asker)
             finally:
-                with self._lock:  # waits for a query of another thread
-                    asker.has_ended, self._output_bytes_left = True, -1
+                with self._channel_lock:  # waits for a query of another thread
+                    asker.has_ended, self._print_quota_bytes_left = True, -1
         except _FunctionPickleError as failed:
             reason, advice = failed.args
             failure = reason, _format_traceback(failed.__cause__), advice
@@ -149,21 +149,21 @@ class FunctionRunner:
             pickled, asker.requested_commit_or_rollback is not Mode.ROLLBACK, asker.last_rowid_and_changes
         )
 
-    def forward_output(self, data: bytes, *, is_stderr: bool) -> None:
+    def forward_printed_output(self, data: bytes, *, is_stderr: bool) -> None:
         """Send the function's printed output to the primary, which reports it as truncated if it exceeds the limit."""
-        with self._lock:
-            if self._output_bytes_left >= 0:
-                self._channel.send(Printed(data[: self._output_bytes_left + 1], is_stderr))
-                self._output_bytes_left -= len(data)
+        with self._channel_lock:
+            if self._print_quota_bytes_left >= 0:
+                self._channel_to_primary.send(Printed(data[: self._print_quota_bytes_left + 1], is_stderr))
+                self._print_quota_bytes_left -= len(data)
 
     def _query_primary(
         self, asker: FunctionQueryExecutor, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> Answer | Failure:
         step = Step(mode, statements, seconds, asker.last_rowid_and_changes)
-        with self._lock:
-            asker.check_open()
-            self._channel.send(step)
-            while isinstance(response := self._channel.receive(), Invoke):
+        with self._channel_lock:
+            asker.check_transaction_open()
+            self._channel_to_primary.send(step)
+            while isinstance(response := self._channel_to_primary.receive(), Invoke):
                 self._queued_invocation = response
             if isinstance(response, Failure):  # the transaction may be lost
                 self._queued_invocation = None
@@ -197,7 +197,7 @@ class FunctionRunner:
                 f"returned a result that cannot be pickled: {_describe_exception(error)}", advice
             ) from None
 
-    def _load_function(self, invoke: Invoke) -> _LoadedFunction:
+    def _load_function(self, invoke: Invoke) -> _UnpickledFunction:
         """Return the unpickled function. Use the cached copy, unless an earlier call changed what it captures."""
         loaded = self._function_cache.get(invoke.function_digest)
         if loaded is not None and are_same_captured_objects(
@@ -208,10 +208,13 @@ class FunctionRunner:
         is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
             type(function).__call__
         )
-        loaded = _LoadedFunction(function, is_async, collect_captured_objects(function))
+        loaded = _UnpickledFunction(function, is_async, collect_captured_objects(function))
         if len(self._function_cache) >= MAX_CACHED_FUNCTIONS:
             self._function_cache.clear()
-        if loaded.captured_objects is not None and len(invoke.pickled_function) <= _MAX_CACHED_PICKLE_BYTES:
+        if (
+            loaded.captured_objects is not None
+            and len(invoke.pickled_function) <= _MAX_CACHED_FUNCTION_PICKLE_BYTES
+        ):
             self._function_cache[invoke.function_digest] = loaded
         return loaded
 
@@ -239,7 +242,7 @@ def _describe_exception(error: BaseException) -> str:
 
 
 def _advice_for_error(error: BaseException) -> str:
-    return _INSTALL_MODULE_ADVICE if isinstance(error, ImportError) else ""
+    return _MISSING_MODULE_ADVICE if isinstance(error, ImportError) else ""
 
 
 def _format_traceback(error: BaseException | None) -> str:

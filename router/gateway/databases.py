@@ -9,7 +9,7 @@ from raylite.actors.ports.listing import fetch_database_page
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
-from raylite.router.client.admin import open_handle
+from raylite.router.client.admin import open_database_handle
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.runtime import Runtime
 from raylite.router.http.ports import TargetDatabase
@@ -26,13 +26,15 @@ class GatewayDatabases:
     def __init__(self, runtime: Runtime, region: str) -> None:
         self._client_runtime, self._region = runtime, region
         self._transport = runtime.transport_for_region(region)
-        self._routers: OrderedDict[str, Router] = OrderedDict()
+        self._routers_by_database_id: OrderedDict[str, Router] = OrderedDict()
 
     # Databases
 
     async def find(self, name: str) -> TargetDatabase:
         """Return the database with this name or id. Only a database without a cached route needs a lookup."""
-        known = self._client_runtime.routing_watcher.cached_route(name) or await self._lookup_and_cache(name)
+        known = self._client_runtime.routing_watcher.cached_route(
+            name
+        ) or await self._look_up_and_cache_route(name)
         return TargetDatabase(self._get_router(known.name, known.database_id), known.database_id)
 
     async def database_id(self, name: str) -> str:
@@ -41,10 +43,11 @@ class GatewayDatabases:
         Raises `DatabaseNotFound` if there is none, or `Unreachable` if the registry does not respond.
         """
         return (
-            self._client_runtime.routing_watcher.cached_route(name) or await self._lookup_and_cache(name)
+            self._client_runtime.routing_watcher.cached_route(name)
+            or await self._look_up_and_cache_route(name)
         ).database_id
 
-    async def _lookup_and_cache(self, name: str) -> DatabaseEntry:
+    async def _look_up_and_cache_route(self, name: str) -> DatabaseEntry:
         """Look up a database and keep its route, so that the query that follows needs no second lookup."""
         entry = await self.lookup(name)
         self._client_runtime.routing_watcher.cache_route_from_registry(entry)
@@ -56,14 +59,14 @@ class GatewayDatabases:
         The most recently used routers are cached, because a router remembers which statements only read, and
         which positions it has seen.
         """
-        router = self._routers.pop(database_id, None)
+        router = self._routers_by_database_id.pop(database_id, None)
         if router is None or router.name != name:
             router = Router(
                 name, self._region, self._transport, self._transport, self._client_runtime.settings.config
             )
-        self._routers[database_id] = router
-        if len(self._routers) > limits.MAX_GATEWAY_CACHED_ROUTERS:
-            self._routers.popitem(last=False)
+        self._routers_by_database_id[database_id] = router
+        if len(self._routers_by_database_id) > limits.MAX_GATEWAY_CACHED_ROUTERS:
+            self._routers_by_database_id.popitem(last=False)
         return router
 
     # Management
@@ -85,7 +88,7 @@ class GatewayDatabases:
 
     async def open(self, name: str) -> AsyncDatabase:
         """Return a handle for a database. See `DatabaseManager.open`."""
-        return open_handle(self._client_runtime, await self.lookup(name), self._region)
+        return open_database_handle(self._client_runtime, await self.lookup(name), self._region)
 
     async def set_replication(self, name: str, replication: str) -> DatabaseEntry:
         """Change a database's read replication. See `DatabaseManager.set_replication`."""

@@ -44,9 +44,9 @@ class Gateway:
     def __init__(self, name: str, listen: GatewayOptions, settings: Settings) -> None:
         self.name, self.options, self.settings = name, listen, settings
         log.start_logging(node_data_directory(settings.data_dir, settings.virtual) / "logs", name)
-        self._listen_attempted = asyncio.Event()
+        self._listen_attempted_event = asyncio.Event()
         self._listen_error = ""
-        self._server: uvicorn.Server | None = None
+        self._uvicorn_server: uvicorn.Server | None = None
         self._serve_task = asyncio.get_running_loop().create_task(self._listen_and_serve())
 
     async def up(self, listen: GatewayOptions) -> str:
@@ -61,10 +61,10 @@ class Gateway:
             )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS / 2):
-                await self._listen_attempted.wait()
+                await self._listen_attempted_event.wait()
         if self._listen_error:
             raise Unreachable(self.name, self._listen_error, _LISTEN_FAILURE_ADVICE)
-        if not self._listen_attempted.is_set():
+        if not self._listen_attempted_event.is_set():
             raise Unreachable(
                 self.name, f"the gateway did not start within {limits.ACTOR_START_TIMEOUT_SECONDS / 2:g} s"
             )
@@ -79,8 +79,8 @@ class Gateway:
 
     async def drain(self) -> None:
         """Stop accepting connections, and wait for up to `GATEWAY_DRAIN_SECONDS` for the requests in flight."""
-        if self._server is not None:
-            self._server.should_exit = True
+        if self._uvicorn_server is not None:
+            self._uvicorn_server.should_exit = True
         else:
             self._serve_task.cancel()
         await asyncio.wait([self._serve_task], timeout=limits.GATEWAY_DRAIN_SECONDS)
@@ -108,29 +108,29 @@ class Gateway:
 
     async def status(self) -> ActorStatus:
         """Return the gateway's state, and the reason if it cannot listen."""
-        is_serving = self._server is not None and self._server.started
+        is_serving = self._uvicorn_server is not None and self._uvicorn_server.started
         state = "draining" if self._is_draining else "serving" if is_serving else "starting"
         problems = (f"{self._listen_error}. {_LISTEN_FAILURE_ADVICE}",) if self._listen_error else ()
         return ActorStatus(self.name, "gateway", self.options.region, os.getpid(), state, problems=problems)
 
     @property
     def _is_draining(self) -> bool:
-        return self._server is not None and self._server.should_exit
+        return self._uvicorn_server is not None and self._uvicorn_server.should_exit
 
     async def _listen_and_serve(self) -> None:
         while True:
             try:
                 with _listening_socket(self.options) as bound:
                     self._listen_error = ""
-                    await self._serve(bound)
+                    await self._serve_on_socket(bound)
                 return
             except (OSError, Error) as error:
                 reason = error.summary if isinstance(error, Error) else error
                 self._listen_error = f"the gateway cannot listen at {self.url}: {reason}"
-                self._listen_attempted.set()
+                self._listen_attempted_event.set()
             await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 
-    async def _serve(self, bound: socket.socket) -> None:
+    async def _serve_on_socket(self, bound: socket.socket) -> None:
         """Serve requests on the socket until the gateway is drained."""
         listen = self.options
         anyone = AllowAllAuthorizer() if listen.insecure else None
@@ -146,9 +146,9 @@ class Gateway:
         ) as application:
             configuration = _uvicorn_config(application, listen)
             configuration.load()
-            self._server = uvicorn.Server(configuration)
-            self._listen_attempted.set()
-            await self._server.serve(sockets=[bound])
+            self._uvicorn_server = uvicorn.Server(configuration)
+            self._listen_attempted_event.set()
+            await self._uvicorn_server.serve(sockets=[bound])
 
 
 def _uvicorn_config(application: ASGIApp, listen: GatewayOptions) -> uvicorn.Config:
@@ -190,7 +190,7 @@ async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = 
     chosen = (
         await run_head_request(scheduling.storage_nodes)
         if every_node
-        else await _select_live_nodes(every_node=False)
+        else await _own_node_or_all_live_nodes(every_node=False)
     )
     return [
         await gateways.start_gateway(
@@ -202,13 +202,16 @@ async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = 
 
 async def stop_gateways(port: int, *, every_node: bool = False) -> list[str]:
     """Drain and stop the gateways with this port, on this node or on every node. Return their names."""
-    own = {gateways.gateway_name(node.id, port) for node in await _select_live_nodes(every_node=every_node)}
+    own = {
+        gateways.gateway_name(node.id, port)
+        for node in await _own_node_or_all_live_nodes(every_node=every_node)
+    }
     running = [one for one in await gateways.list_gateway_names() if one in own]
     await asyncio.gather(*map(gateways.drain_and_kill_gateway, running))
     return running
 
 
-async def _select_live_nodes(*, every_node: bool) -> Sequence[Node]:
+async def _own_node_or_all_live_nodes(*, every_node: bool) -> Sequence[Node]:
     alive = await run_head_request(nodes.live_nodes)
     own = await run_head_request(nodes.own_node_id)
     return alive if every_node else [one for one in alive if one.id == own]

@@ -62,7 +62,7 @@ async def hosted(
     async with AsyncExitStack() as stack:
         stack.push_async_callback(runtime.close)
         if authorizer is None:
-            authorizer = tokens = TokenAuthorizer(_fetch_tokens, databases.database_id)
+            authorizer = tokens = TokenAuthorizer(_fetch_api_tokens, databases.database_id)
             stack.push_async_callback(_cancel_and_wait, asyncio.create_task(tokens.refresh_forever()))
         app = application(databases, authorizer, databases, spool, is_stopping)
         await stack.enter_async_context(app.router.lifespan_context(app))
@@ -70,8 +70,8 @@ async def hosted(
 
         async def ready() -> Response:
             return JSONResponse(
-                {"ready": runtime.routing_watcher.is_receiving_changes},
-                200 if runtime.routing_watcher.is_receiving_changes else 503,
+                {"ready": runtime.routing_watcher.is_receiving_route_changes},
+                200 if runtime.routing_watcher.is_receiving_route_changes else 503,
             )
 
         async def metrics(request: Request) -> Response:
@@ -126,7 +126,7 @@ def own_application(
     return Starlette(routes=[Mount("/", app=serve)], lifespan=lifespan)
 
 
-async def _fetch_tokens() -> list[Token]:
+async def _fetch_api_tokens() -> list[Token]:
     return await ray_calls.peers.registry().tokens()
 
 
@@ -134,7 +134,7 @@ async def _collect_metrics() -> list[Metric]:
     """Collect the metrics of all actors that respond."""
     overview = await ray_calls.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
     requests = [
-        make_actor_proxy(ActorService, ray_calls.call, one, limits.STATUS_TIMEOUT_SECONDS).metrics()
+        make_actor_proxy(ActorService, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS).metrics()
         for one in overview.actors
     ]
     answers = await asyncio.gather(*requests, return_exceptions=True)

@@ -21,7 +21,7 @@ from raylite.policies.tokens import (
     secret_digest,
 )
 
-_MAX_INDIVIDUAL_DATABASE_LOOKUPS = 100
+_MAX_DATABASES_TO_LOOK_UP_BY_ID = 100
 """The most databases to look up one by one. For more, reading the catalogue in pages takes fewer calls."""
 
 _MICROSECONDS_PER_DAY = 86_400 * 1_000_000
@@ -80,10 +80,10 @@ async def revoke(name: str) -> None:
         await ray_calls.peers.registry().revoke_token(name)
 
 
-async def database_names(tokens: Iterable[Token]) -> dict[str, str]:
+async def token_database_names_by_id(tokens: Iterable[Token]) -> dict[str, str]:
     """Return the names of the tokens' databases, by id. A deleted database is left out."""
     ids = sorted({one.database_id for one in tokens if one.database_id})
-    if len(ids) > _MAX_INDIVIDUAL_DATABASE_LOOKUPS:
+    if len(ids) > _MAX_DATABASES_TO_LOOK_UP_BY_ID:
         return {one.database_id: one.name for one in await list_databases(ray_calls.call)}
     names: dict[str, str] = {}
     for database_id in ids:

@@ -22,7 +22,7 @@ from raylite.router.http.database_routes import DatabaseRoutes
 from raylite.router.http.endpoints import EndpointRegistry
 from raylite.router.http.envelope import error_response
 from raylite.router.http.event_stream import OpenEventStreams
-from raylite.router.http.events import EventRoutes
+from raylite.router.http.events import EventStreamRoutes
 from raylite.router.http.exports import ExportRoutes
 from raylite.router.http.graphql import GraphqlRoutes
 from raylite.router.http.guard import EndpointGuard
@@ -31,7 +31,7 @@ from raylite.router.http.ports import Authorizer, DatabaseFinder, DatabaseManage
 from raylite.router.http.queries import QueryRoutes
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.time_travel import TimeTravelRoutes
-from raylite.router.http.transfers import SpoolDirectory
+from raylite.router.http.transfers import ImportExportDirectory
 
 _OPENAPI_DESCRIPTION: Final = (
     "raylite's implementation of Cloudflare's REST API for D1. The `x-d1-bookmark` header runs a query in a session. "
@@ -104,11 +104,11 @@ def application(
     app.include_router(rest.router)
     app.routes_bypassing_middleware = D1BindingRoutes(databases, authorizer, stats).routes()
     app.router.routes.extend(app.routes_bypassing_middleware)
-    app.add_exception_handler(HTTPException, _routing_error_response)
+    app.add_exception_handler(HTTPException, _unmatched_route_response)
     return app
 
 
-async def _routing_error_response(request: Request, error: Exception) -> Response:
+async def _unmatched_route_response(request: Request, error: Exception) -> Response:
     """Respond to an unknown path, or to a method that the path does not support."""
     return error_response(error)
 
@@ -126,14 +126,14 @@ class RestApi:
         is_stopping: Callable[[], bool],
     ) -> None:
         self._is_closed = False
-        guard, self._spool = EndpointGuard(authorizer), SpoolDirectory(spool_dir)
-        self._export_routes = ExportRoutes(management, guard, self._spool)
-        self._import_routes = ImportRoutes(management, guard, self._spool)
+        guard, self._import_export_directory = EndpointGuard(authorizer), ImportExportDirectory(spool_dir)
+        self._export_routes = ExportRoutes(management, guard, self._import_export_directory)
+        self._import_routes = ImportRoutes(management, guard, self._import_export_directory)
         endpoints = EndpointRegistry(guard)
         DatabaseRoutes(management).register(endpoints)
         QueryRoutes(databases, authorizer, stats).register(endpoints)
         streams = OpenEventStreams(lambda: self._is_closed or is_stopping())
-        EventRoutes(databases, authorizer, stats, streams).register(endpoints)
+        EventStreamRoutes(databases, authorizer, stats, streams).register(endpoints)
         TimeTravelRoutes(management).register(endpoints)
         self._export_routes.register(endpoints)
         self._import_routes.register(endpoints)
@@ -145,4 +145,4 @@ class RestApi:
         self._is_closed = True
         self._export_routes.close()
         self._import_routes.close()
-        await self._spool.close()
+        await self._import_export_directory.close()

@@ -22,7 +22,7 @@ from starlette.types import Receive, Send
 from starlette.types import Scope as Connection
 
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
-from raylite.router.http.error_text import RefusedQuery, query_error_text
+from raylite.router.http.error_text import InvalidQueryRequest, query_error_text
 from raylite.router.http.ports import Authorizer, DatabaseFinder, TargetDatabase, authorize_query
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
@@ -34,14 +34,14 @@ from raylite.router.http.reading import (
 )
 from raylite.router.http.request_session import (
     RequestSession,
+    d1_error_response_body,
     estimate_response_bytes,
-    failure_body,
-    format_results,
+    format_d1_results,
 )
-from raylite.router.http.requests import decode_request
+from raylite.router.http.requests import decode_query_request_body
 
-SESSION_HEADER: Final = "x-cf-d1-session-commit-token"
-DATABASE_HEADER: Final = "x-d1-database-id"
+SESSION_BOOKMARK_HEADER: Final = "x-cf-d1-session-commit-token"
+DATABASE_ID_HEADER: Final = "x-d1-database-id"
 _D1_BINDING_ACTIONS: Final = ("query", "execute", "dump")
 _MINIFLARE_URL_HEADER: Final = "mf-url"
 _MINIFLARE_HEADER_PREFIX: Final = "mf-header-"
@@ -70,7 +70,7 @@ class D1BindingRoutes:
     """An ASGI application with the routes that a Cloudflare Worker's D1 database binding calls."""
 
     def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats) -> None:
-        self._databases, self._authorizer, self._query_stats = databases, authorizer, stats
+        self._database_finder, self._authorizer, self._query_stats = databases, authorizer, stats
 
     def routes(self) -> list[Route]:
         """Return the routes, each of which has this object as its handler."""
@@ -88,21 +88,21 @@ class D1BindingRoutes:
 
     async def _handle_request(self, request: Request) -> Response:
         try:
-            call = parse_binding_request(request)
+            call = parse_d1_binding_request(request)
             target, may_write = await self._authorize_and_find_database(request)
             body = await read_body(request)
             return await self._run_statements(request, call, target, body, may_write=may_write)
         except RejectedRequest as rejected:
-            return _json_response(failure_body(rejected.text), rejected.status)
+            return _json_response(d1_error_response_body(rejected.text), rejected.status)
 
     async def _authorize_and_find_database(self, request: Request) -> tuple[TargetDatabase, bool]:
         """Return the request's database, and whether the client may write to it."""
-        name = request.path_params.get("database") or request.headers.get(DATABASE_HEADER, "")
+        name = request.path_params.get("database") or request.headers.get(DATABASE_ID_HEADER, "")
         try:
             leave, may_write = await authorize_query(self._authorizer, bearer_token(request), name)
             if leave is None:
                 raise RejectedRequest(401, _ACCESS_DENIED_MESSAGE)
-            return await self._databases.find(leave.database), may_write
+            return await self._database_finder.find(leave.database), may_write
         except (DatabaseNotFound, InvalidName) as error:
             raise RejectedRequest(404, str(error)) from error
         except Error as error:
@@ -118,30 +118,34 @@ class D1BindingRoutes:
         may_write: bool,
     ) -> Response:
         if call.action == "dump":
-            return _json_response(failure_body(_DUMP_UNSUPPORTED_MESSAGE), 501)
+            return _json_response(d1_error_response_body(_DUMP_UNSUPPORTED_MESSAGE), 501)
         try:
-            groups, is_array = await run_in_thread_if_large(partial(decode_request, body), len(body))
+            groups, is_array = await run_in_thread_if_large(
+                partial(decode_query_request_body, body), len(body)
+            )
             request_session = RequestSession(target, call.session_bookmark, may_write=may_write)
-        except RefusedQuery as refused:
-            return _json_response(failure_body(str(refused)))
+        except InvalidQueryRequest as refused:
+            return _json_response(d1_error_response_body(str(refused)))
         except Error as error:
-            return _json_response(failure_body(query_error_text(error)))
+            return _json_response(d1_error_response_body(query_error_text(error)))
         try:
             asked = await cancel_on_disconnect(request, request_session.run(groups))
         except Error as error:
-            return _json_response(failure_body(query_error_text(error)), token=request_session.bookmark)
+            return _json_response(
+                d1_error_response_body(query_error_text(error)), token=request_session.bookmark
+            )
         statements = [statement for group in groups for statement in group.statements]
         self._query_stats.add(target.database_id, statements, asked.answer.results)
         token = request_session.bookmark
 
         def answer() -> Response:
-            results = format_results(asked, groups, call.results_format)
+            results = format_d1_results(asked, groups, call.results_format)
             return _json_response(results if is_array else results[0], token=token)
 
         return await run_in_thread_if_large(answer, estimate_response_bytes(asked))
 
 
-def parse_binding_request(request: Request) -> D1BindingRequest:
+def parse_d1_binding_request(request: Request) -> D1BindingRequest:
     """Parse a request's path and headers. Raises `RejectedRequest` if they are invalid.
 
     miniflare sends the URL in a header, and adds a prefix to the names of the other headers.
@@ -161,11 +165,13 @@ def parse_binding_request(request: Request) -> D1BindingRequest:
             404, f"unknown action {action!r}. Nothing was run. End the path with /query or /execute."
         )
     token = request.headers.get(
-        SESSION_HEADER if miniflare_url is None else _MINIFLARE_HEADER_PREFIX + SESSION_HEADER
+        SESSION_BOOKMARK_HEADER
+        if miniflare_url is None
+        else _MINIFLARE_HEADER_PREFIX + SESSION_BOOKMARK_HEADER
     )
     return D1BindingRequest(action, parse_qs(parameters).get("resultsFormat", [""])[0], token)
 
 
 def _json_response(content: object, status: int = 200, token: str = "") -> Response:
-    headers = {SESSION_HEADER: token} if token else {}
+    headers = {SESSION_BOOKMARK_HEADER: token} if token else {}
     return Response(msgspec.json.encode(content), status, headers, "application/json")

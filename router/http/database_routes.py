@@ -13,10 +13,10 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import InvalidName, NotAllowed, ParameterError
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.policies.names import checked_region_name
-from raylite.policies.patterns import substring_pattern
+from raylite.policies.patterns import glob_for_names_containing
 from raylite.policies.tokens import Scope
 from raylite.router.client.moments import format_time_us
-from raylite.router.http.endpoints import DATABASE_LIST_PATH, DATABASE_PATH, EndpointRegistry
+from raylite.router.http.endpoints import DATABASE_LIST_URL_PATH, DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import (
@@ -31,7 +31,11 @@ from raylite.router.http.models import (
     Update,
 )
 from raylite.router.http.ports import DatabaseManager
-from raylite.router.http.reading import checked_new_database_name, format_database_uuid, normalize_name_or_id
+from raylite.router.http.reading import (
+    checked_new_database_name,
+    format_database_uuid,
+    normalize_database_name_or_id,
+)
 
 _COUNT_TABLES_SQL: Final = (
     "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite~_%' ESCAPE '~' "
@@ -39,11 +43,11 @@ _COUNT_TABLES_SQL: Final = (
 )
 _DETAIL_FIELDS_NEEDING_SQL_QUERY: Final = frozenset({"num_tables", "file_size"})
 
-PageParameter = Annotated[int, Query(ge=1, le=1_000_000, description="The page number, starting at 1.")]
+PageNumberParameter = Annotated[int, Query(ge=1, le=1_000_000, description="The page number, starting at 1.")]
 PerPageParameter = Annotated[
     int, Query(ge=1, le=limits.HTTP_PAGE_MOST, description="The number of databases per page.")
 ]
-FieldsParameter = Annotated[
+ResponseFieldsParameter = Annotated[
     str, Query(description="Comma-separated names of the fields to return. Default: all fields.")
 ]
 
@@ -64,19 +68,23 @@ class DatabaseRoutes:
         """Register the endpoints that manage databases."""
         shown, read_rule = Answered[Database], AccessRule(Scope.READ)
         update_rule = AccessRule(Scope.ADMIN, "update")
-        endpoints.add("GET", DATABASE_LIST_PATH, self.list_databases, read_rule, DatabaseList)
+        endpoints.add("GET", DATABASE_LIST_URL_PATH, self.list_databases, read_rule, DatabaseList)
         endpoints.add(
-            "POST", DATABASE_LIST_PATH, self.create_database, AccessRule(Scope.ADMIN, "create"), shown
+            "POST", DATABASE_LIST_URL_PATH, self.create_database, AccessRule(Scope.ADMIN, "create"), shown
         )
-        endpoints.add("GET", DATABASE_PATH, self.get_database, read_rule, shown)
-        endpoints.add("PUT", DATABASE_PATH, self.update_database, update_rule, shown)
-        endpoints.add("PATCH", DATABASE_PATH, self.edit_database, update_rule, shown)
+        endpoints.add("GET", DATABASE_URL_PATH, self.get_database, read_rule, shown)
+        endpoints.add("PUT", DATABASE_URL_PATH, self.update_database, update_rule, shown)
+        endpoints.add("PATCH", DATABASE_URL_PATH, self.edit_database, update_rule, shown)
         endpoints.add(
-            "DELETE", DATABASE_PATH, self.delete_database, AccessRule(Scope.ADMIN, "delete"), Answered[None]
+            "DELETE",
+            DATABASE_URL_PATH,
+            self.delete_database,
+            AccessRule(Scope.ADMIN, "delete"),
+            Answered[None],
         )
         endpoints.add(
             "POST",
-            f"{DATABASE_PATH}/undelete",
+            f"{DATABASE_URL_PATH}/undelete",
             self.undelete_database,
             AccessRule(Scope.ADMIN, "undelete"),
             shown,
@@ -85,7 +93,7 @@ class DatabaseRoutes:
     async def list_databases(
         self,
         account: AccountIdParameter,
-        page: PageParameter = 1,
+        page: PageNumberParameter = 1,
         per_page: PerPageParameter = limits.HTTP_PAGE,
         name: str = "",
     ) -> Response:
@@ -95,7 +103,7 @@ class DatabaseRoutes:
         Requires the `read` scope for all databases.
         """
         found = await self._database_manager.list_page(
-            substring_pattern(name), (page - 1) * per_page, per_page
+            glob_for_names_containing(name), (page - 1) * per_page, per_page
         )
         shown = [_database_summary(one) for one in found.entries]
         info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total_matches}
@@ -112,20 +120,23 @@ class DatabaseRoutes:
         if body.jurisdiction is not None:
             instead = "Omit `jurisdiction`, and choose the primary's region with `primary_location_hint`."
             raise NotAllowed(f"creating a database with jurisdiction {body.jurisdiction!r}", instead)
-        hint = _checked_location_hint(body.primary_location_hint)
+        hint = _region_from_location_hint(body.primary_location_hint)
         mode = body.read_replication.mode if body.read_replication else "auto"
         created = await self._database_manager.create(checked_new_database_name(body.name), hint, mode)
         return success_response({**_database_summary(created), "created_in_region": created.region.upper()})
 
     async def get_database(
-        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, fields: FieldsParameter = ""
+        self,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        fields: ResponseFieldsParameter = "",
     ) -> Response:
         """Get the details of a database.
 
         The fields `num_tables` and `file_size` come from a query, which wakes a hibernating database. Use `fields` to
         omit them. Requires the `read` scope.
         """
-        entry = await self._database_manager.lookup(normalize_name_or_id(database))
+        entry = await self._database_manager.lookup(normalize_database_name_or_id(database))
         return success_response(
             await self._fetch_database_details(
                 entry, {one.strip() for one in fields.split(",") if one.strip()}
@@ -139,7 +150,7 @@ class DatabaseRoutes:
 
         The body must contain `read_replication`. Requires the `admin` scope.
         """
-        return await self._set_replication(database, body.read_replication.mode)
+        return await self._set_read_replication_mode(database, body.read_replication.mode)
 
     async def edit_database(
         self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: PartialUpdate
@@ -149,7 +160,7 @@ class DatabaseRoutes:
         The only setting is `read_replication`. Requires the `admin` scope.
         """
         mode = body.read_replication.mode if body.read_replication else ""
-        return await self._set_replication(database, mode)
+        return await self._set_read_replication_mode(database, mode)
 
     async def delete_database(
         self, account: AccountIdParameter, database: DatabaseNameOrIdParameter
@@ -158,7 +169,7 @@ class DatabaseRoutes:
 
         You can undelete the database for as long as cold storage retains its data. Requires the `admin` scope.
         """
-        await self._database_manager.delete(normalize_name_or_id(database))
+        await self._database_manager.delete(normalize_database_name_or_id(database))
         return success_response(None)
 
     async def undelete_database(
@@ -170,11 +181,13 @@ class DatabaseRoutes:
         """
         name = checked_new_database_name(body.new_name) if body and body.new_name else ""
         return success_response(
-            _database_summary(await self._database_manager.undelete(normalize_name_or_id(database), name))
+            _database_summary(
+                await self._database_manager.undelete(normalize_database_name_or_id(database), name)
+            )
         )
 
-    async def _set_replication(self, database: str, mode: str) -> Response:
-        name = normalize_name_or_id(database)
+    async def _set_read_replication_mode(self, database: str, mode: str) -> Response:
+        name = normalize_database_name_or_id(database)
         if mode:
             return success_response(
                 _database_summary(await self._database_manager.set_replication(name, mode))
@@ -202,7 +215,7 @@ def _database_summary(entry: DatabaseEntry) -> dict[str, Any]:
     }
 
 
-def _checked_location_hint(hint: str | None) -> str:
+def _region_from_location_hint(hint: str | None) -> str:
     if not hint:
         return ""
     try:

@@ -15,11 +15,11 @@ from raylite.router.http.envelope import Failed
 from raylite.router.http.guard import AccessRule, EndpointGuard
 
 API_BASE_PATH: Final = "/client/v4"
-DATABASE_LIST_PATH: Final = "/accounts/{account}/d1/database"
-DATABASE_PATH: Final = DATABASE_LIST_PATH + "/{database}"
+DATABASE_LIST_URL_PATH: Final = "/accounts/{account}/d1/database"
+DATABASE_URL_PATH: Final = DATABASE_LIST_URL_PATH + "/{database}"
 
 _BEARER_SCHEME: Final = HTTPBearer(auto_error=False, description="An API token from `raylite token create`.")
-_ERROR_DESCRIPTIONS: Final = {
+_ERROR_DESCRIPTION_BY_HTTP_STATUS: Final = {
     400: "The request or its SQL is invalid. Nothing was applied.",
     401: "The request has no API token.",
     403: "The API token is invalid, has expired, or does not permit this request.",
@@ -32,7 +32,7 @@ _ERROR_DESCRIPTIONS: Final = {
     503: "The database is unavailable, or the gateway is overloaded. Nothing was run. Try again later.",
 }
 
-_BINARY_SCHEMA: Final = {"schema": {"type": "string", "format": "binary"}}
+_OPENAPI_BINARY_BODY_SCHEMA: Final = {"schema": {"type": "string", "format": "binary"}}
 
 EndpointHandler = Callable[..., Coroutine[Any, Any, Response]]
 
@@ -41,7 +41,7 @@ class EndpointRegistry:
     """Registers REST endpoints in a FastAPI router, and wraps each with authorization and auditing."""
 
     def __init__(self, guard: EndpointGuard) -> None:
-        self._guard = guard
+        self._access_guard = guard
         self.router = APIRouter(prefix=API_BASE_PATH)
 
     def add(
@@ -70,12 +70,13 @@ class EndpointRegistry:
             response_media_type: The content type of a response that is not JSON.
         """
         responses: dict[int | str, dict[str, Any]] = {
-            status: {"model": Failed, "description": text} for status, text in _ERROR_DESCRIPTIONS.items()
+            status: {"model": Failed, "description": text}
+            for status, text in _ERROR_DESCRIPTION_BY_HTTP_STATUS.items()
         }
         if response_media_type:
-            responses[200] = {"content": {response_media_type: _BINARY_SCHEMA}}
+            responses[200] = {"content": {response_media_type: _OPENAPI_BINARY_BODY_SCHEMA}}
         request_body = (
-            {"requestBody": {"required": True, "content": {request_media_type: _BINARY_SCHEMA}}}
+            {"requestBody": {"required": True, "content": {request_media_type: _OPENAPI_BINARY_BODY_SCHEMA}}}
             if request_media_type
             else None
         )
@@ -92,5 +93,5 @@ class EndpointRegistry:
             openapi_extra=request_body,
             responses=responses,
             dependencies=[] if signed else [Depends(_BEARER_SCHEME)],
-            route_class_override=self._guard.make_route_class(rule),
+            route_class_override=self._access_guard.make_guarded_route_class(rule),
         )

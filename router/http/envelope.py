@@ -31,7 +31,7 @@ from raylite.policies.errors import (
     Overloaded,
     Unavailable,
 )
-from raylite.router.http.error_text import RefusedQuery, error_text
+from raylite.router.http.error_text import InvalidQueryRequest, error_text
 from raylite.router.http.reading import RejectedRequest
 
 ResultT = TypeVar("ResultT")
@@ -41,8 +41,8 @@ CODE_NOT_FOUND: Final = 7404
 CODE_DATABASE_EXISTS: Final = 7502
 CODE_INVALID_REQUEST: Final = 7400
 CODE_ACCESS_DENIED: Final = 10000
-CODE_NO_ROUTE: Final = 7003
-OUTCOME_UNKNOWN_STATUS: Final = 424
+CODE_NO_SUCH_ENDPOINT: Final = 7003
+OUTCOME_UNKNOWN_HTTP_STATUS: Final = 424
 
 _RETRY_AFTER_HEADER: Final = {"retry-after": "1"}
 _HEADERS_BY_STATUS: Final = {
@@ -50,11 +50,11 @@ _HEADERS_BY_STATUS: Final = {
     429: _RETRY_AFTER_HEADER,
     503: _RETRY_AFTER_HEADER,
 }
-_CODES_BY_STATUS: Final = {
+_API_ERROR_CODE_BY_HTTP_STATUS: Final = {
     401: CODE_ACCESS_DENIED,
     403: CODE_ACCESS_DENIED,
     404: CODE_NOT_FOUND,
-    405: CODE_NO_ROUTE,
+    405: CODE_NO_SUCH_ENDPOINT,
 }
 
 
@@ -100,12 +100,12 @@ def success_response(
 def error_response(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
     """Return the error response for one of `ERRORS_WITH_HTTP_RESPONSE`. Any other error is raised again."""
     status, code, text = classify_error(error)
-    message = {"code": code, "message": without_surrogates(text)}
+    message = {"code": code, "message": replace_unicode_surrogates(text)}
     content: dict[str, object] = {"success": False, "result": None, "errors": [message], "messages": []}
     return _json_response(content, status, {**_HEADERS_BY_STATUS.get(status, {}), **(headers or {})})
 
 
-def without_surrogates(text: str) -> str:
+def replace_unicode_surrogates(text: str) -> str:
     """Replace lone surrogates, which UTF-8 cannot encode.
 
     An error message may quote them from the request.
@@ -115,7 +115,7 @@ def without_surrogates(text: str) -> str:
 
 ERRORS_WITH_HTTP_RESPONSE: Final = (
     RejectedRequest,
-    RefusedQuery,
+    InvalidQueryRequest,
     RequestValidationError,
     HTTPException,
     Error,
@@ -129,10 +129,10 @@ def classify_error(error: Exception) -> tuple[int, int, str]:
         case RejectedRequest():
             return (
                 error.status,
-                error.code or _CODES_BY_STATUS.get(error.status, CODE_INVALID_REQUEST),
+                error.code or _API_ERROR_CODE_BY_HTTP_STATUS.get(error.status, CODE_INVALID_REQUEST),
                 error.text,
             )
-        case RefusedQuery():
+        case InvalidQueryRequest():
             return 400, CODE_GENERIC_FAILURE, str(error)
         case RequestValidationError():
             return (
@@ -143,18 +143,18 @@ def classify_error(error: Exception) -> tuple[int, int, str]:
         case HTTPException():
             return (
                 error.status_code,
-                _CODES_BY_STATUS.get(error.status_code, CODE_INVALID_REQUEST),
+                _API_ERROR_CODE_BY_HTTP_STATUS.get(error.status_code, CODE_INVALID_REQUEST),
                 error.detail,
             )
         case Error():
-            return *_status_and_code(error), error_text(error)
+            return *_http_status_and_api_error_code(error), error_text(error)
         case _:
             raise error
 
 
-def _status_and_code(error: Error) -> tuple[int, int]:
+def _http_status_and_api_error_code(error: Error) -> tuple[int, int]:
     if error.may_have_applied:
-        return OUTCOME_UNKNOWN_STATUS, CODE_GENERIC_FAILURE
+        return OUTCOME_UNKNOWN_HTTP_STATUS, CODE_GENERIC_FAILURE
     match error:
         case DatabaseNotFound() | InvalidName():
             return 404, CODE_NOT_FOUND

@@ -40,7 +40,7 @@ _TRANSACTION_NOT_ALLOWED_MESSAGE: Final = (
 )
 
 
-class RefusedQuery(Exception):
+class InvalidQueryRequest(Exception):
     """A request that breaks Cloudflare D1's rules, rejected before any statement runs. The client gets the message."""
 
 

@@ -11,11 +11,14 @@ import msgspec
 from starlette.datastructures import Headers
 from starlette.types import Message, Scope, Send
 
-from raylite.router.http.event_stream import MEDIA_TYPE, encode_server_sent_event
+from raylite.router.http.event_stream import EVENT_STREAM_MEDIA_TYPE, encode_server_sent_event
 
-_STREAM_PATH_SUFFIXES: Final = ("/watch", "/changes")
+_EVENT_STREAM_URL_SUFFIXES: Final = ("/watch", "/changes")
 _RETRYABLE_STATUSES: Final = (429, 503)
-_EVENT_STREAM_HEADERS: Final = [(b"content-type", MEDIA_TYPE.encode()), (b"cache-control", b"no-store")]
+_EVENT_STREAM_HEADERS: Final = [
+    (b"content-type", EVENT_STREAM_MEDIA_TYPE.encode()),
+    (b"cache-control", b"no-store"),
+]
 
 
 def is_event_source_request(scope: Scope) -> bool:
@@ -24,10 +27,10 @@ def is_event_source_request(scope: Scope) -> bool:
     An `EventSource` fetches with the cache mode `no-store`, for which the Fetch standard adds `Pragma: no-cache`.
     `Accept` alone would also match clients that parse the stream themselves.
     """
-    if not scope["path"].endswith(_STREAM_PATH_SUFFIXES):
+    if not scope["path"].endswith(_EVENT_STREAM_URL_SUFFIXES):
         return False
     headers = Headers(scope=scope)
-    return headers.get("accept") == MEDIA_TYPE and headers.get("pragma") == "no-cache"
+    return headers.get("accept") == EVENT_STREAM_MEDIA_TYPE and headers.get("pragma") == "no-cache"
 
 
 def send_retryable_errors_as_events(send: Send) -> Send:

@@ -19,7 +19,7 @@ from raylite.router.http.envelope import (
     ERRORS_WITH_HTTP_RESPONSE,
     classify_error,
     error_response,
-    without_surrogates,
+    replace_unicode_surrogates,
 )
 from raylite.router.http.reading import (
     RejectedRequest,
@@ -28,9 +28,9 @@ from raylite.router.http.reading import (
     wait_for_disconnect,
 )
 
-MEDIA_TYPE: Final = "text/event-stream"
+EVENT_STREAM_MEDIA_TYPE: Final = "text/event-stream"
 
-EncodedEvents = AsyncGenerator[bytes]
+EncodedEventGenerator = AsyncGenerator[bytes]
 """An asynchronous generator of encoded server-sent events.
 
 The response begins only after the first item, so that item must not wait for a change. It may be empty.
@@ -39,7 +39,9 @@ The response begins only after the first item, so that item must not wait for a 
 _RESPONSE_HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
 """The response headers of an event stream. `x-accel-buffering` keeps nginx from holding events back."""
 _HEARTBEAT_COMMENT: Final = b": heartbeat\n\n"
-_STOPPING_MESSAGE: Final = "the gateway is stopping. Reconnect with the header Last-Event-ID to continue."
+_GATEWAY_STOPPING_MESSAGE: Final = (
+    "the gateway is stopping. Reconnect with the header Last-Event-ID to continue."
+)
 _INTERNAL_ERROR_MESSAGE: Final = "the gateway had an internal error, and its log has the traceback"
 _LOGGER: Final = logging.getLogger(__name__)
 
@@ -54,21 +56,21 @@ class OpenEventStreams:
     """Counts and limits the open streams of server-sent events. All end soon after the server begins to stop."""
 
     def __init__(self, is_stopping: Callable[[], bool]) -> None:
-        self._is_stopping = is_stopping
+        self._is_gateway_stopping = is_stopping
         self._stream_counts_by_client = Counter[str]()
 
-    def check_not_stopping(self) -> None:
+    def raise_if_gateway_stopping(self) -> None:
         """Raise `RejectedRequest` if the gateway is stopping."""
-        if self._is_stopping():
-            raise RejectedRequest(503, _STOPPING_MESSAGE)
+        if self._is_gateway_stopping():
+            raise RejectedRequest(503, _GATEWAY_STOPPING_MESSAGE)
 
     @contextmanager
-    def reserve_slot(self, caller: str) -> Generator[None]:
+    def reserve_stream_slot(self, caller: str) -> Generator[None]:
         """Count an event stream as open until the block exits.
 
         Raises `RejectedRequest` if the gateway is stopping, or if it or this client has too many streams.
         """
-        self.check_not_stopping()
+        self.raise_if_gateway_stopping()
         max_streams = limits.HTTP_STREAMS
         if self._stream_counts_by_client.total() >= max_streams or self._stream_counts_by_client[caller] >= -(
             -max_streams // 2
@@ -99,10 +101,13 @@ class EventStream(Response):
         check_access: Raises if the client may no longer receive events.
     """
 
-    media_type = MEDIA_TYPE
+    media_type = EVENT_STREAM_MEDIA_TYPE
 
     def __init__(
-        self, streams: OpenEventStreams, events: EncodedEvents, check_access: Callable[[], Awaitable[None]]
+        self,
+        streams: OpenEventStreams,
+        events: EncodedEventGenerator,
+        check_access: Callable[[], Awaitable[None]],
     ) -> None:
         self.status_code, self.background = 200, None
         self.init_headers(_RESPONSE_HEADERS)
@@ -113,10 +118,10 @@ class EventStream(Response):
         request = Request(scope, receive)
         try:
             async with aclosing(self._events):
-                with self._open_streams.reserve_slot(client_identity(scope)):
+                with self._open_streams.reserve_stream_slot(client_identity(scope)):
                     first = await cancel_on_disconnect(request, self._next_event())
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-                    last = await self._send_until_error(request, send, first or _HEARTBEAT_COMMENT)
+                    last = await self._send_events_until_error(request, send, first or _HEARTBEAT_COMMENT)
         except ERRORS_WITH_HTTP_RESPONSE as error:
             await error_response(error)(scope, receive, send)
         else:
@@ -125,7 +130,7 @@ class EventStream(Response):
     async def _next_event(self) -> bytes:
         return await anext(self._events)
 
-    async def _send_until_error(self, request: Request, send: Send, chunk: bytes) -> bytes:
+    async def _send_events_until_error(self, request: Request, send: Send, chunk: bytes) -> bytes:
         """Send events and heartbeats. Return the event that reports an error, or nothing if the client has left."""
         clock, check_seconds = asyncio.get_running_loop().time, limits.TOKENS_SECONDS / 2
         disconnect = asyncio.create_task(wait_for_disconnect(request))
@@ -145,17 +150,17 @@ class EventStream(Response):
                 if disconnect.done():
                     return b""
                 try:
-                    self._open_streams.check_not_stopping()
+                    self._open_streams.raise_if_gateway_stopping()
                     if clock() - checked_at >= check_seconds:
                         await self._check_access()
                         checked_at = clock()
                     if producing.done():
                         chunk, producing = producing.result(), None
                 except ERRORS_WITH_HTTP_RESPONSE as error:
-                    return _error_event(error)
+                    return _encode_error_event(error)
                 except Exception:
                     _LOGGER.exception("internal error in an event stream")
-                    return _error_event(RejectedRequest(500, _INTERNAL_ERROR_MESSAGE))
+                    return _encode_error_event(RejectedRequest(500, _INTERNAL_ERROR_MESSAGE))
         finally:
             tasks = [task for task in (disconnect, producing) if task is not None]
             for task in tasks:
@@ -163,8 +168,8 @@ class EventStream(Response):
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _error_event(error: Exception) -> bytes:
+def _encode_error_event(error: Exception) -> bytes:
     status, code, text = classify_error(error)
     return encode_server_sent_event(
-        "error", {"status": status, "code": code, "message": without_surrogates(text)}
+        "error", {"status": status, "code": code, "message": replace_unicode_surrogates(text)}
     )

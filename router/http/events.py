@@ -14,22 +14,21 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.policies import limits
-from raylite.policies.features.watch import DIGEST_BYTES
 from raylite.policies.query import Dialect
 from raylite.policies.tokens import Scope
 from raylite.router.execution.results import TimedResponse
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.feed.filter import END_OF_FEED_CURSOR, TableFilter
+from raylite.router.features.feed.filter import END_OF_FEED_KEYWORD, TableFilter
 from raylite.router.features.feed.reader import Change
 from raylite.router.features.feed.settings import read_feed_info
 from raylite.router.features.feed.streams import AsyncChanges
-from raylite.router.features.live.queries import ResultPoller
-from raylite.router.http.endpoints import DATABASE_PATH, EndpointRegistry
-from raylite.router.http.error_text import RefusedQuery
+from raylite.router.features.live.queries import LiveQueryPoller
+from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
+from raylite.router.http.error_text import InvalidQueryRequest
 from raylite.router.http.event_source import is_event_source_request
 from raylite.router.http.event_stream import (
-    MEDIA_TYPE,
-    EncodedEvents,
+    EVENT_STREAM_MEDIA_TYPE,
+    EncodedEventGenerator,
     EventStream,
     OpenEventStreams,
     encode_server_sent_event,
@@ -42,12 +41,12 @@ from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     RejectedRequest,
     bearer_token,
-    normalize_name_or_id,
+    normalize_database_name_or_id,
     run_in_thread_if_large,
 )
 from raylite.router.http.request_session import (
     estimate_response_bytes,
-    format_results,
+    format_d1_results,
     open_session,
     to_json_value,
 )
@@ -66,11 +65,11 @@ LastEventIdHeader = Annotated[
 ]
 SqlQueryParameter = Annotated[str, Query(description="One statement that only reads.")]
 BindValuesParameter = Annotated[str, Query(description="The values to bind, as a JSON array.")]
-AfterCursorParameter = Annotated[
+ChangeFeedCursorParameter = Annotated[
     str,
     Query(
         description=(
-            f"The cursor after which to start, or `{END_OF_FEED_CURSOR}`. The "
+            f"The cursor after which to start, or `{END_OF_FEED_KEYWORD}`. The "
             "default is the oldest change that is kept."
         )
     ),
@@ -79,19 +78,21 @@ TableFilterParameter = Annotated[
     list[str] | None, Query(description="Send only this table's changes. Repeat it for more tables.")
 ]
 
-_RESULT_EVENT_ID_PATTERN: Final = re.compile(rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * DIGEST_BYTES}}})")
-_ACCESS_LOST_MESSAGE: Final = "the API token was revoked, has expired, or no longer permits this stream"
+_LIVE_QUERY_EVENT_ID_PATTERN: Final = re.compile(rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * DIGEST_BYTES}}})")
+_TOKEN_NO_LONGER_VALID_MESSAGE: Final = (
+    "the API token was revoked, has expired, or no longer permits this stream"
+)
 _ENCODING_OVERHEAD_BYTES_PER_CHANGE: Final = 1000
 """The estimated cost of encoding one change, in bytes, apart from its text and blobs."""
 
 
-class EventRoutes:
+class EventStreamRoutes:
     """The routes of live queries and of the change feed."""
 
     def __init__(
         self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats, streams: OpenEventStreams
     ) -> None:
-        self._databases, self._authorizer, self._query_stats, self._open_streams = (
+        self._database_finder, self._authorizer, self._query_stats, self._open_streams = (
             databases,
             authorizer,
             stats,
@@ -101,11 +102,23 @@ class EventRoutes:
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `watch` and `changes` endpoints."""
         rule = AccessRule(Scope.READ, alternative_scopes=(Scope.WRITE,))
-        endpoints.add("GET", f"{DATABASE_PATH}/watch", self.watch, rule, response_media_type=MEDIA_TYPE)
         endpoints.add(
-            "POST", f"{DATABASE_PATH}/watch", self.watch_with_body, rule, response_media_type=MEDIA_TYPE
+            "GET", f"{DATABASE_URL_PATH}/watch", self.watch, rule, response_media_type=EVENT_STREAM_MEDIA_TYPE
         )
-        endpoints.add("GET", f"{DATABASE_PATH}/changes", self.changes, rule, response_media_type=MEDIA_TYPE)
+        endpoints.add(
+            "POST",
+            f"{DATABASE_URL_PATH}/watch",
+            self.watch_with_body,
+            rule,
+            response_media_type=EVENT_STREAM_MEDIA_TYPE,
+        )
+        endpoints.add(
+            "GET",
+            f"{DATABASE_URL_PATH}/changes",
+            self.changes,
+            rule,
+            response_media_type=EVENT_STREAM_MEDIA_TYPE,
+        )
 
     async def watch(
         self,
@@ -152,7 +165,7 @@ class EventRoutes:
         request: Request,
         account: AccountIdParameter,
         database: DatabaseNameOrIdParameter,
-        after: AfterCursorParameter = "",
+        after: ChangeFeedCursorParameter = "",
         table: TableFilterParameter = None,
         session: SessionBookmarkHeader = None,
         last_event_id: LastEventIdHeader = "",
@@ -164,8 +177,12 @@ class EventRoutes:
         """
         # The D1 dialect hides the feed's tables, and the client sends no SQL here.
         asker, may_write = await self._open_session(request, database, session, Dialect.RAYLITE)
-        position = _encode_feed_position_event if is_event_source_request(request.scope) else _encode_id_field
-        events = _stream_changes(asker, last_event_id or after, TableFilter(table or ()), position)
+        position = (
+            _encode_feed_position_event
+            if is_event_source_request(request.scope)
+            else _encode_cursor_as_event_id
+        )
+        events = _stream_change_feed(asker, last_event_id or after, TableFilter(table or ()), position)
         return self._build_stream_response(request, database, events, may_write=may_write)
 
     async def _start_live_query(
@@ -173,24 +190,24 @@ class EventRoutes:
     ) -> Response:
         groups = await run_in_thread_if_large(partial(split_into_statement_groups, [entry]), len(entry.sql))
         if len(groups[0].statements) > 1:
-            raise RefusedQuery("a live query must be a single statement. Nothing was run.")
+            raise InvalidQueryRequest("a live query must be a single statement. Nothing was run.")
         asker, may_write = await self._open_session(request, database, session, Dialect.D1)
         digest = b""
         if last_event_id:
-            if (parts := _RESULT_EVENT_ID_PATTERN.fullmatch(last_event_id)) is None:
+            if (parts := _LIVE_QUERY_EVENT_ID_PATTERN.fullmatch(last_event_id)) is None:
                 raise RejectedRequest(
                     400, "Last-Event-ID is not the id of a `result` event. Nothing was run."
                 )
             asker.require_bookmark(parts[1])
             digest = bytes.fromhex(parts[2])
-        poller = ResultPoller(asker, groups[0].statements[0], asker.seconds, digest)
+        poller = LiveQueryPoller(asker, groups[0].statements[0], asker.seconds, digest)
         return self._build_stream_response(
             request, database, self._stream_live_query_results(poller, groups), may_write=may_write
         )
 
     async def _stream_live_query_results(
-        self, poller: ResultPoller, groups: Sequence[StatementGroup]
-    ) -> EncodedEvents:
+        self, poller: LiveQueryPoller, groups: Sequence[StatementGroup]
+    ) -> EncodedEventGenerator:
         idle_seconds = 0.0  # the first item must not wait for a change
         while True:
             asked, idle_seconds = await poller.wait_for_changed_result(idle_seconds), math.inf
@@ -200,7 +217,7 @@ class EventRoutes:
             self._query_stats.add(poller.session.database_id, groups[0].statements, asked.answer.results)
             encoded, asked = (
                 await run_in_thread_if_large(
-                    partial(_encode_result_event, poller, asked, groups), estimate_response_bytes(asked)
+                    partial(_encode_live_query_event, poller, asked, groups), estimate_response_bytes(asked)
                 ),
                 None,
             )
@@ -214,37 +231,37 @@ class EventRoutes:
         The queries of a read-only client run in a separate process.
         """
         _, may_write = await authorize_query(
-            self._authorizer, bearer_token(request), normalize_name_or_id(database)
+            self._authorizer, bearer_token(request), normalize_database_name_or_id(database)
         )
-        target = await self._databases.find(normalize_name_or_id(database))
+        target = await self._database_finder.find(normalize_database_name_or_id(database))
         return open_session(target, session, dialect, may_write=may_write), may_write
 
     def _build_stream_response(
-        self, request: Request, database: str, events: EncodedEvents, *, may_write: bool
+        self, request: Request, database: str, events: EncodedEventGenerator, *, may_write: bool
     ) -> Response:
-        token, named = bearer_token(request), normalize_name_or_id(request.state.database)
+        token, named = bearer_token(request), normalize_database_name_or_id(request.state.database)
 
         async def check_access() -> None:
             leave, still_may_write = await authorize_query(self._authorizer, token, named)
             # A client that may no longer write must reconnect, so that its queries run in a subprocess.
             if leave is None or leave.database != database or (may_write and not still_may_write):
-                raise RejectedRequest(403, _ACCESS_LOST_MESSAGE)
+                raise RejectedRequest(403, _TOKEN_NO_LONGER_VALID_MESSAGE)
 
         return EventStream(self._open_streams, events, check_access)
 
 
-def _encode_result_event(
-    poller: ResultPoller, asked: TimedResponse, groups: Sequence[StatementGroup]
+def _encode_live_query_event(
+    poller: LiveQueryPoller, asked: TimedResponse, groups: Sequence[StatementGroup]
 ) -> bytes:
     bookmark = poller.mark_result_consumed(asked)
-    data = {**format_results(asked, groups, "")[0], "bookmark": bookmark}
+    data = {**format_d1_results(asked, groups, "")[0], "bookmark": bookmark}
     return encode_server_sent_event("result", data, f"{bookmark}.{poller.last_result_digest.hex()}")
 
 
-async def _stream_changes(
+async def _stream_change_feed(
     asker: SessionAsker, after: str, tables: TableFilter, position: Callable[[str], bytes]
-) -> EncodedEvents:
-    if after == END_OF_FEED_CURSOR:
+) -> EncodedEventGenerator:
+    if after == END_OF_FEED_KEYWORD:
         after = (await read_feed_info(asker)).cursor or ""
     async with AsyncChanges(asker, after or None, timeout=asker.seconds) as feed:
         await feed.start()
@@ -252,7 +269,7 @@ async def _stream_changes(
         while True:
             changes = tables.filter_changes(await feed.read(limits.HTTP_HEARTBEAT_SECONDS))
             encoded = await run_in_thread_if_large(
-                partial(_encode_changes, changes), _estimate_change_bytes(changes)
+                partial(_encode_change_feed_events, changes), _estimate_change_bytes(changes)
             )
             if tables.cursor not in ("", changes[-1].cursor if changes else after):
                 encoded += position(tables.cursor)
@@ -260,7 +277,7 @@ async def _stream_changes(
             yield encoded
 
 
-def _encode_id_field(cursor: str) -> bytes:
+def _encode_cursor_as_event_id(cursor: str) -> bytes:
     """Encode a change feed cursor as a server-sent `id` field without data, so that the client resumes there."""
     return f"id: {cursor}\n\n".encode()
 
@@ -280,7 +297,7 @@ def _estimate_change_bytes(changes: Sequence[Change]) -> int:
     )
 
 
-def _encode_changes(changes: Sequence[Change]) -> bytes:
+def _encode_change_feed_events(changes: Sequence[Change]) -> bytes:
     encoded: list[bytes] = []
     for change in changes:
         data = msgspec.structs.asdict(change)

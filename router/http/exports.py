@@ -20,9 +20,9 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Overloaded
 from raylite.policies.tokens import Scope
 from raylite.router.features.files.transfer.common import Exported, ProgressCallback
-from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_PATH, EndpointRegistry
+from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
-from raylite.router.http.guard import AccessRule, EndpointGuard, audit_on_exit
+from raylite.router.http.guard import AccessRule, EndpointGuard, write_audit_record_on_exit
 from raylite.router.http.models import (
     AccountIdParameter,
     DatabaseNameOrIdParameter,
@@ -31,10 +31,10 @@ from raylite.router.http.models import (
     ExportState,
 )
 from raylite.router.http.ports import DatabaseManager
-from raylite.router.http.reading import RejectedRequest, external_base_url, normalize_name_or_id
-from raylite.router.http.transfers import SpoolDirectory, TransferJob, TransferTable
+from raylite.router.http.reading import RejectedRequest, external_base_url, normalize_database_name_or_id
+from raylite.router.http.transfers import ExpiringTransferStore, ImportExportDirectory, ImportExportJob
 
-_AUDIT_ACTION: Final = "export"
+_AUDIT_LOG_ACTION_NAME: Final = "export"
 _SQL_MEDIA_TYPE: Final = "application/sql"
 _DOWNLOAD_URL_PATH: Final = "/d1-exports"
 
@@ -43,9 +43,9 @@ class Export:
     """One export, with its job and its file. `is_downloaded` is true once the file has been sent."""
 
     def __init__(
-        self, entry: DatabaseEntry, path: Path, job: TransferJob[Exported], spool: SpoolDirectory
+        self, entry: DatabaseEntry, path: Path, job: ImportExportJob[Exported], spool: ImportExportDirectory
     ) -> None:
-        self.database_entry, self.path, self.job, self._spool_directory = entry, path, job, spool
+        self.database_entry, self.path, self.job, self._import_export_directory = entry, path, job, spool
         self.is_downloaded = False
 
     @property
@@ -66,20 +66,24 @@ class Export:
     def discard(self) -> None:
         """Cancel the export and remove its file."""
         self.job.task.cancel()
-        self.job.task.add_done_callback(lambda _: self._spool_directory.remove(self.path))
+        self.job.task.add_done_callback(lambda _: self._import_export_directory.remove(self.path))
 
 
 class ExportRoutes:
     """The endpoints that start, poll and download exports."""
 
-    def __init__(self, management: DatabaseManager, guard: EndpointGuard, spool: SpoolDirectory) -> None:
-        self._database_manager, self._guard, self._spool = management, guard, spool
-        self._exports: TransferTable[Export] = TransferTable("export", "Start a new export.")
+    def __init__(
+        self, management: DatabaseManager, guard: EndpointGuard, spool: ImportExportDirectory
+    ) -> None:
+        self._database_manager, self._access_guard, self._import_export_directory = management, guard, spool
+        self._exports: ExpiringTransferStore[Export] = ExpiringTransferStore("export", "Start a new export.")
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the export endpoints."""
-        rule = AccessRule(Scope.READ, _AUDIT_ACTION, audit_denials_only=True)
-        endpoints.add("POST", f"{DATABASE_PATH}/export", self.export_database, rule, Answered[ExportState])
+        rule = AccessRule(Scope.READ, _AUDIT_LOG_ACTION_NAME, audit_denials_only=True)
+        endpoints.add(
+            "POST", f"{DATABASE_URL_PATH}/export", self.export_database, rule, Answered[ExportState]
+        )
         endpoints.add(
             "GET",
             f"{_DOWNLOAD_URL_PATH}/{{key}}",
@@ -105,7 +109,7 @@ class ExportRoutes:
         To poll, send the `at_bookmark` of the previous response as `current_bookmark`. The gateway cancels an export
         that is not polled for a minute. Unlike D1's, the export includes virtual tables. Requires the `read` scope.
         """
-        entry = await self._database_manager.lookup(normalize_name_or_id(database))
+        entry = await self._database_manager.lookup(normalize_database_name_or_id(database))
         key = body.current_bookmark or await self._start_export(
             request, entry, body.dump_options or DumpOptions()
         )
@@ -134,19 +138,19 @@ class ExportRoutes:
             export.path,
             headers={"cache-control": "no-store"},
             media_type=_SQL_MEDIA_TYPE,
-            filename=_file_name(export.database_entry),
+            filename=_download_file_name(export.database_entry),
             background=BackgroundTask(mark_downloaded),
         )
 
     async def _start_export(self, request: Request, entry: DatabaseEntry, options: DumpOptions) -> str:
         database, who = (
             await self._database_manager.open(entry.database_id),
-            await self._guard.client_name(request),
+            await self._access_guard.client_name_for_audit(request),
         )
         path = await self._allocate_export_path()
 
         async def work(watch: ProgressCallback) -> Exported:
-            with audit_on_exit(who, _AUDIT_ACTION, entry.name):
+            with write_audit_record_on_exit(who, _AUDIT_LOG_ACTION_NAME, entry.name):
                 return await database.export(
                     path,
                     kind="sql",
@@ -156,18 +160,22 @@ class ExportRoutes:
                     progress=watch,
                 )
 
-        return self._exports.add(lambda: Export(entry, path, self._spool.start_job(work), self._spool))
+        return self._exports.add(
+            lambda: Export(
+                entry, path, self._import_export_directory.start_job(work), self._import_export_directory
+            )
+        )
 
     async def _allocate_export_path(self) -> Path:
         """Return a path for a new export file. If the spool directory is full, first delete downloaded exports."""
         try:
-            return await self._spool.new_path()
+            return await self._import_export_directory.new_path()
         except Overloaded:
             while self._exports.evict_one():
                 pass
             await asyncio.sleep(0)  # a task's callbacks run at the loop's next turn
-            await self._spool.wait_for_removals()
-            return await self._spool.new_path()
+            await self._import_export_directory.wait_for_file_removals()
+            return await self._import_export_directory.new_path()
 
     def _get_export_of_database(self, entry: DatabaseEntry, key: str) -> Export:
         export = self._exports.get(key)
@@ -187,9 +195,9 @@ def _format_export_status(export: Export, key: str, base: str) -> dict[str, obje
     }
     if export.job.status == "complete":
         url = f"{base.rstrip('/')}{API_BASE_PATH}{_DOWNLOAD_URL_PATH}/{key}"
-        state["result"] = {"filename": _file_name(export.database_entry), "signed_url": url}
+        state["result"] = {"filename": _download_file_name(export.database_entry), "signed_url": url}
     return state
 
 
-def _file_name(entry: DatabaseEntry) -> str:
+def _download_file_name(entry: DatabaseEntry) -> str:
     return f"{entry.name}.sql"

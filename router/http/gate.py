@@ -17,15 +17,15 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raylite.policies import limits
 from raylite.policies.rate import RateLimiter
-from raylite.router.http.envelope import CODE_GENERIC_FAILURE, OUTCOME_UNKNOWN_STATUS
+from raylite.router.http.envelope import CODE_GENERIC_FAILURE, OUTCOME_UNKNOWN_HTTP_STATUS
 from raylite.router.http.event_source import is_event_source_request, send_retryable_errors_as_events
-from raylite.router.http.event_stream import MEDIA_TYPE
+from raylite.router.http.event_stream import EVENT_STREAM_MEDIA_TYPE
 from raylite.router.http.reading import client_identity
 
 _OVERLOADED_MESSAGE: Final = "D1 DB is overloaded. Too many requests queued. Nothing was run. Try again."
-_SEND_CHUNK_BYTES: Final = 64 << 10
+_RESPONSE_CHUNK_BYTES: Final = 64 << 10
 _REJECTED_SEC_FETCH_SITE_VALUES: Final = ("cross-site", "same-site")
-_CROSS_SITE_MESSAGE: Final = (
+_CROSS_SITE_REJECTED_MESSAGE: Final = (
     "the gateway does not accept browser requests from pages of another origin. Nothing was run."
 )
 _NON_LOOPBACK_HOST_MESSAGE: Final = (
@@ -96,7 +96,7 @@ class AdmissionMiddleware:
 
         async def send_counted(message: Message) -> None:
             """Send a message, and count its body against the client's buffered bytes until it is sent."""
-            if message["type"] == "http.response.start" and _is_event_stream(message):
+            if message["type"] == "http.response.start" and _is_event_stream_response(message):
                 slot.close()
             size = len(message.get("body", b""))
             self._unsent_response_bytes_by_client[caller] += size
@@ -114,14 +114,18 @@ class AdmissionMiddleware:
             """
             nonlocal has_begun
             body: bytes = message.get("body", b"")
-            for at in range(0, len(body) - _SEND_CHUNK_BYTES, _SEND_CHUNK_BYTES):
-                part = {"type": message["type"], "body": body[at : at + _SEND_CHUNK_BYTES], "more_body": True}
+            for at in range(0, len(body) - _RESPONSE_CHUNK_BYTES, _RESPONSE_CHUNK_BYTES):
+                part = {
+                    "type": message["type"],
+                    "body": body[at : at + _RESPONSE_CHUNK_BYTES],
+                    "more_body": True,
+                }
                 async with asyncio.timeout(limits.HTTP_SENDING_SECONDS):
                     await send(part)
-            if len(body) > _SEND_CHUNK_BYTES:
+            if len(body) > _RESPONSE_CHUNK_BYTES:
                 message = {
                     **message,
-                    "body": body[(len(body) - 1) // _SEND_CHUNK_BYTES * _SEND_CHUNK_BYTES :],
+                    "body": body[(len(body) - 1) // _RESPONSE_CHUNK_BYTES * _RESPONSE_CHUNK_BYTES :],
                 }
             async with asyncio.timeout(limits.HTTP_SENDING_SECONDS):
                 await send(message)
@@ -137,7 +141,9 @@ class AdmissionMiddleware:
         except asyncio.CancelledError:
             if has_begun:
                 raise
-            await _rejection_response(OUTCOME_UNKNOWN_STATUS, _GATEWAY_STOPPED_MESSAGE)(scope, receive, send)
+            await _rejection_response(OUTCOME_UNKNOWN_HTTP_STATUS, _GATEWAY_STOPPED_MESSAGE)(
+                scope, receive, send
+            )
         finally:
             slot.close()
 
@@ -150,8 +156,8 @@ class AdmissionMiddleware:
     def _check_admission(self, scope: Scope, caller: str) -> Response | None:
         headers = Headers(scope=scope)
         if headers.get("sec-fetch-site") in _REJECTED_SEC_FETCH_SITE_VALUES:
-            return _rejection_response(403, _CROSS_SITE_MESSAGE)
-        if self._is_loopback_only and not _is_local_request(headers):
+            return _rejection_response(403, _CROSS_SITE_REJECTED_MESSAGE)
+        if self._is_loopback_only and not _is_same_origin_loopback_request(headers):
             return _rejection_response(403, _NON_LOOPBACK_HOST_MESSAGE)
         if scope["path"] == "/health":
             return None
@@ -169,11 +175,13 @@ class AdmissionMiddleware:
         return _rejection_response(429, _RATE_LIMITED_MESSAGE, wait) if wait > 0 else None
 
 
-def _is_event_stream(start: Message) -> bool:
-    return Headers(raw=[*start.get("headers", ())]).get("content-type", "").startswith(MEDIA_TYPE)
+def _is_event_stream_response(start: Message) -> bool:
+    return (
+        Headers(raw=[*start.get("headers", ())]).get("content-type", "").startswith(EVENT_STREAM_MEDIA_TYPE)
+    )
 
 
-def _is_local_request(headers: Headers) -> bool:
+def _is_same_origin_loopback_request(headers: Headers) -> bool:
     """Return whether a request names a loopback host, and does not come from a page of another origin.
 
     Other host names are rejected even if they resolve to loopback now. They may have resolved to another

@@ -19,20 +19,20 @@ from raylite.policies.errors import Error, ParameterError
 from raylite.policies.tokens import Scope
 from raylite.router.client.moments import parse_time_us
 from raylite.router.http.endpoints import EndpointRegistry
-from raylite.router.http.envelope import without_surrogates
+from raylite.router.http.envelope import replace_unicode_surrogates
 from raylite.router.http.guard import AccessRule, EndpointGuard
 from raylite.router.http.models import GraphqlAnswer, GraphqlBody
 from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.query_stats import QueryStats, QueryTotals
-from raylite.router.http.reading import format_database_uuid, normalize_name_or_id
+from raylite.router.http.reading import format_database_uuid, normalize_database_name_or_id
 
-_STATS_BY_SQL_DATASET: Final = "d1QueriesAdaptiveGroups"
-_STATS_BY_HOUR_DATASET: Final = "d1AnalyticsAdaptiveGroups"
-_LIMIT_PATTERN: Final = re.compile(r"\blimit:\s*(\d{1,9})")
-_ORDER_BY_PATTERN: Final = re.compile(
+_STATEMENT_STATS_GRAPHQL_FIELD: Final = "d1QueriesAdaptiveGroups"
+_HOURLY_STATS_GRAPHQL_FIELD: Final = "d1AnalyticsAdaptiveGroups"
+_LIMIT_ARGUMENT_PATTERN: Final = re.compile(r"\blimit:\s*(\d{1,9})")
+_ORDER_BY_ARGUMENT_PATTERN: Final = re.compile(
     r"\borderBy:\s*\[\s*(?:(sum|avg)_(queryDurationMs|rowsRead|rowsWritten|rowsReturned)|(count))_(ASC|DESC)"
 )
-_TOTALS_FIELD_BY_GRAPHQL_NAME: Final = {
+_QUERY_TOTALS_FIELD_BY_GRAPHQL_NAME: Final = {
     "queryDurationMs": "duration_ms",
     "rowsRead": "rows_read",
     "rowsWritten": "rows_written",
@@ -40,7 +40,7 @@ _TOTALS_FIELD_BY_GRAPHQL_NAME: Final = {
 }
 
 
-class StatsFilter(msgspec.Struct, frozen=True):
+class QueryStatsFilter(msgspec.Struct, frozen=True):
     """The database and time range of a statistics query.
 
     An empty `database` selects all. Times are Unix seconds.
@@ -55,7 +55,7 @@ class GraphqlRoutes:
     """The GraphQL endpoint for query statistics."""
 
     def __init__(self, management: DatabaseManager, guard: EndpointGuard, stats: QueryStats) -> None:
-        self._database_manager, self._guard, self._query_stats = management, guard, stats
+        self._database_manager, self._access_guard, self._query_stats = management, guard, stats
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the GraphQL endpoint."""
@@ -69,49 +69,53 @@ class GraphqlRoutes:
         that this gateway has served since it started. Requires the `read` scope.
         """
         try:
-            stats_filter = _parse_filter(body.variables)
-            admitted = await self._guard.authorize_request(request, Scope.READ, stats_filter.database)
+            stats_filter = _parse_query_stats_filter(body.variables)
+            admitted = await self._access_guard.authorize_request(request, Scope.READ, stats_filter.database)
             if admitted:
                 found = await self._database_manager.lookup(admitted)
                 stats_filter = msgspec.structs.replace(stats_filter, database=found.database_id)
             groups = self._aggregate_query_stats(body.query, stats_filter)
         except Error as error:
-            return _json_response({"data": None, "errors": [{"message": without_surrogates(str(error))}]})
+            return _json_response(
+                {"data": None, "errors": [{"message": replace_unicode_surrogates(str(error))}]}
+            )
         return _json_response({"data": {"viewer": {"accounts": [groups]}}, "errors": None})
 
     def _aggregate_query_stats(
-        self, query: str, stats_filter: StatsFilter
+        self, query: str, stats_filter: QueryStatsFilter
     ) -> dict[str, list[dict[str, object]]]:
-        if _STATS_BY_SQL_DATASET in query:
+        if _STATEMENT_STATS_GRAPHQL_FIELD in query:
             found = self._query_stats.totals_by_sql(
                 stats_filter.database, stats_filter.start_time, stats_filter.end_time
             )
             return {
-                _STATS_BY_SQL_DATASET: _sort_and_limit(
-                    [_format_stats_of_sql(*key, one) for key, one in found.items()], query
+                _STATEMENT_STATS_GRAPHQL_FIELD: _sort_and_limit(
+                    [_format_statement_stats(*key, one) for key, one in found.items()], query
                 )
             }
-        if _STATS_BY_HOUR_DATASET in query:
+        if _HOURLY_STATS_GRAPHQL_FIELD in query:
             hours = self._query_stats.totals_by_hour(
                 stats_filter.database, stats_filter.start_time, stats_filter.end_time
             )
             return {
-                _STATS_BY_HOUR_DATASET: [
-                    _format_stats_of_hour(hour, one) for hour, one in sorted(hours.items())
+                _HOURLY_STATS_GRAPHQL_FIELD: [
+                    _format_hourly_query_stats(hour, one) for hour, one in sorted(hours.items())
                 ]
             }
         raise ParameterError(
-            f"unsupported GraphQL query: raylite supports only {_STATS_BY_SQL_DATASET} and {_STATS_BY_HOUR_DATASET}"
+            f"unsupported GraphQL query: raylite supports only {_STATEMENT_STATS_GRAPHQL_FIELD} and {_HOURLY_STATS_GRAPHQL_FIELD}"
         )
 
 
-def _parse_filter(variables: Mapping[str, Any]) -> StatsFilter:
+def _parse_query_stats_filter(variables: Mapping[str, Any]) -> QueryStatsFilter:
     try:
         found = variables["filter"]["AND"][0]
         start_time, end_time = (
             parse_time_us(str(found[f"datetimeHour_{end}"])) / 1_000_000 for end in ("geq", "leq")
         )
-        return StatsFilter(normalize_name_or_id(str(found.get("databaseId", ""))), start_time, end_time)
+        return QueryStatsFilter(
+            normalize_database_name_or_id(str(found.get("databaseId", ""))), start_time, end_time
+        )
     except (KeyError, IndexError, TypeError, AttributeError) as error:
         raise ParameterError(
             "invalid GraphQL variables: filter.AND[0] must contain datetimeHour_geq and datetimeHour_leq"
@@ -120,7 +124,7 @@ def _parse_filter(variables: Mapping[str, Any]) -> StatsFilter:
 
 def _sort_and_limit(groups: list[dict[str, Any]], query: str) -> list[dict[str, Any]]:
     """Apply the query's `orderBy` and `limit`. By default, return all groups by descending total duration."""
-    order, most = _ORDER_BY_PATTERN.search(query), _LIMIT_PATTERN.search(query)
+    order, most = _ORDER_BY_ARGUMENT_PATTERN.search(query), _LIMIT_ARGUMENT_PATTERN.search(query)
     kind, field, count, direction = order.groups() if order else ("sum", "queryDurationMs", None, "DESC")
     ordered = sorted(
         groups, key=lambda one: one["count"] if count else one[kind][field], reverse=direction == "DESC"
@@ -128,8 +132,8 @@ def _sort_and_limit(groups: list[dict[str, Any]], query: str) -> list[dict[str, 
     return ordered[: int(most[1])] if most else ordered
 
 
-def _format_stats_of_sql(database_id: str, text: str, totals: QueryTotals) -> dict[str, object]:
-    sums = {name: getattr(totals, field) for name, field in _TOTALS_FIELD_BY_GRAPHQL_NAME.items()}
+def _format_statement_stats(database_id: str, text: str, totals: QueryTotals) -> dict[str, object]:
+    sums = {name: getattr(totals, field) for name, field in _QUERY_TOTALS_FIELD_BY_GRAPHQL_NAME.items()}
     averages = {name: value / totals.execution_count for name, value in sums.items()}
     return {
         "sum": sums,
@@ -139,7 +143,7 @@ def _format_stats_of_sql(database_id: str, text: str, totals: QueryTotals) -> di
     }
 
 
-def _format_stats_of_hour(hour: int, totals: QueryTotals) -> dict[str, object]:
+def _format_hourly_query_stats(hour: int, totals: QueryTotals) -> dict[str, object]:
     sums = {
         "readQueries": totals.execution_count - totals.write_count,
         "writeQueries": totals.write_count,

@@ -22,10 +22,15 @@ from raylite.router.http.envelope import (
     ERRORS_WITH_HTTP_RESPONSE,
     classify_error,
     error_response,
-    without_surrogates,
+    replace_unicode_surrogates,
 )
 from raylite.router.http.ports import Authorizer, authorize
-from raylite.router.http.reading import RejectedRequest, bearer_token, normalize_name_or_id, read_body
+from raylite.router.http.reading import (
+    RejectedRequest,
+    bearer_token,
+    normalize_database_name_or_id,
+    read_body,
+)
 
 RequestHandler = Callable[[Request], Coroutine[Any, Any, Response]]
 
@@ -38,8 +43,8 @@ _ACCESS_DENIED_MESSAGE: Final = (
 )
 _AUDIT_TEXT_REQUEST_INTERRUPTED: Final = "the request was interrupted and may or may not have taken effect"
 _AUDIT_TEXT_OPERATION_STOPPED: Final = "the operation was stopped and may or may not have taken effect"
-_DENIED_STATUSES: Final = (401, 403)
-_MAX_AUDITED_NAME_CHARACTERS: Final = 100
+_ACCESS_DENIED_HTTP_STATUSES: Final = (401, 403)
+_MAX_AUDITED_DATABASE_NAME_LENGTH: Final = 100
 _MAX_AUDITED_OUTCOME_CHARACTERS: Final = 1000
 _LOGGER: Final = logging.getLogger(__name__)
 
@@ -85,7 +90,7 @@ class EndpointGuard:
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
 
-    def make_route_class(self, rule: AccessRule) -> type[APIRoute]:
+    def make_guarded_route_class(self, rule: AccessRule) -> type[APIRoute]:
         """Return a FastAPI route class that enforces `rule`."""
         respond = self._handle_and_audit
 
@@ -123,7 +128,7 @@ class EndpointGuard:
             RejectedRequest(403, _ACCESS_DENIED_MESSAGE) if token else RejectedRequest(401, _NO_TOKEN_MESSAGE)
         )
 
-    async def client_name(self, request: Request) -> str:
+    async def client_name_for_audit(self, request: Request) -> str:
         """Return the client's name for the audit log, or "" if its token is not known."""
         return await self._authorizer.who(bearer_token(request))
 
@@ -133,11 +138,14 @@ class EndpointGuard:
         outcome, is_denied = _AUDIT_TEXT_REQUEST_INTERRUPTED, False
         try:
             response, outcome = (
-                await self._authorize_and_run(request, rule, handler),
+                await self._authorize_and_call_handler(request, rule, handler),
                 log.AUDIT_OUTCOME_SUCCEEDED,
             )
         except ERRORS_WITH_HTTP_RESPONSE as error:
-            outcome, is_denied = classify_error(error)[2], classify_error(error)[0] in _DENIED_STATUSES
+            outcome, is_denied = (
+                classify_error(error)[2],
+                classify_error(error)[0] in _ACCESS_DENIED_HTTP_STATUSES,
+            )
             response = error_response(error)
         except Exception as error:
             # This is a bug in raylite. Clients retry a 500 automatically, and the request may have been a
@@ -149,14 +157,14 @@ class EndpointGuard:
         finally:
             if rule.audit_action and (is_denied or not rule.audit_denials_only):
                 _write_audit_record(
-                    await self.client_name(request),
+                    await self.client_name_for_audit(request),
                     rule.audit_action,
                     _database_name_for_audit(request),
                     outcome,
                 )
         return response
 
-    async def _authorize_and_run(
+    async def _authorize_and_call_handler(
         self, request: Request, rule: AccessRule, handler: RequestHandler
     ) -> Response:
         """Authorize the request, and only then read its body and call the handler.
@@ -167,7 +175,7 @@ class EndpointGuard:
         if rule.scope is not None:
             named = request.path_params.get("database", "")
             admitted = await self.authorize_request(
-                request, rule.scope, normalize_name_or_id(named), *rule.alternative_scopes
+                request, rule.scope, normalize_database_name_or_id(named), *rule.alternative_scopes
             )
             if named:
                 request.state.database, request.path_params["database"] = named, admitted
@@ -175,7 +183,7 @@ class EndpointGuard:
             try:
                 await self.authorize_request(request, Scope.READ, "")
             except RejectedRequest:
-                if not await self.client_name(request):
+                if not await self.client_name_for_audit(request):
                     raise
         if not rule.max_body_bytes:
             return await handler(request)
@@ -184,7 +192,7 @@ class EndpointGuard:
 
 
 @contextlib.contextmanager
-def audit_on_exit(who: str, audit_action: str, database: str) -> Generator[None]:
+def write_audit_record_on_exit(who: str, audit_action: str, database: str) -> Generator[None]:
     """Write an audit record with the block's success or error when the block exits.
 
     Use this for an action that outlives its HTTP request, such as an import.
@@ -203,7 +211,7 @@ def audit_on_exit(who: str, audit_action: str, database: str) -> Generator[None]
 def _write_audit_record(who: str, audit_action: str, database: str, outcome: str) -> None:
     log.write_audit_record(
         log.AuditRecord(
-            who, audit_action, database, without_surrogates(outcome[:_MAX_AUDITED_OUTCOME_CHARACTERS])
+            who, audit_action, database, replace_unicode_surrogates(outcome[:_MAX_AUDITED_OUTCOME_CHARACTERS])
         )
     )
 
@@ -214,4 +222,4 @@ def _database_name_for_audit(request: Request) -> str:
     It comes from the URL, or from `request.state.database` if the endpoint reads the name from the body.
     """
     named = str(getattr(request.state, "database", "") or request.path_params.get("database", ""))
-    return without_surrogates(named[:_MAX_AUDITED_NAME_CHARACTERS])
+    return replace_unicode_surrogates(named[:_MAX_AUDITED_DATABASE_NAME_LENGTH])

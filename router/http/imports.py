@@ -18,17 +18,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.actors.platform import threads
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.features.transfer import UNNAMED_FILE_LABEL
+from raylite.policies.features.transfer import UNNAMED_IMPORT_FILE_DISPLAY_NAME
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.common import ImportedFile, ProgressCallback
-from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_PATH, EndpointRegistry
+from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import error_text
-from raylite.router.http.guard import AccessRule, EndpointGuard, audit_on_exit
+from raylite.router.http.guard import AccessRule, EndpointGuard, write_audit_record_on_exit
 from raylite.router.http.models import (
     AccountIdParameter,
     DatabaseNameOrIdParameter,
@@ -42,16 +42,16 @@ from raylite.router.http.models import (
 from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import (
     RejectedRequest,
+    coalesce_byte_chunks,
     external_base_url,
-    normalize_name_or_id,
-    regroup_into_blocks,
+    normalize_database_name_or_id,
     stream_body,
 )
-from raylite.router.http.transfers import SpoolDirectory, TransferJob, TransferTable
+from raylite.router.http.transfers import ExpiringTransferStore, ImportExportDirectory, ImportExportJob
 
-_AUDIT_ACTION: Final = "import"
+_AUDIT_LOG_ACTION_NAME: Final = "import"
 _UPLOAD_URL_PATH: Final = "/d1-uploads"
-_UNKNOWN_IMPORT_ADVICE: Final = (
+_IMPORT_NOT_FOUND_ADVICE: Final = (
     "The file may have been applied. Check the database before you start a new import."
 )
 _UPLOAD_WRITE_BLOCK_BYTES: Final = 1 << 20
@@ -70,20 +70,20 @@ class Upload:
 
     Attributes:
         etag: The MD5 that the uploaded file must have.
-        is_receiving: Whether the file is being uploaded now.
+        is_upload_in_progress: Whether the file is being uploaded now.
         is_uploaded: Whether the whole file has arrived with the right MD5.
         import_job: The job that applies the file, once it has started.
     """
 
-    def __init__(self, entry: DatabaseEntry, etag: str, path: Path, spool: SpoolDirectory) -> None:
-        self.database_entry, self.etag, self.path, self._spool_directory = entry, etag, path, spool
-        self.is_receiving = self.is_uploaded = False
-        self.import_job: TransferJob[CompletedImport] | None = None
+    def __init__(self, entry: DatabaseEntry, etag: str, path: Path, spool: ImportExportDirectory) -> None:
+        self.database_entry, self.etag, self.path, self._import_export_directory = entry, etag, path, spool
+        self.is_upload_in_progress = self.is_uploaded = False
+        self.import_job: ImportExportJob[CompletedImport] | None = None
 
     @property
     def is_busy(self) -> bool:
         """Whether the file is being uploaded or applied."""
-        return self.is_receiving or (self.import_job is not None and not self.import_job.task.done())
+        return self.is_upload_in_progress or (self.import_job is not None and not self.import_job.task.done())
 
     @property
     def is_evictable(self) -> bool:
@@ -98,23 +98,27 @@ class Upload:
     def discard(self) -> None:
         """Remove the file, unless a running upload or import uses it. That task then removes the file."""
         if not self.is_busy:
-            self._spool_directory.remove(self.path)
+            self._import_export_directory.remove(self.path)
 
 
 class ImportRoutes:
     """The endpoints that upload, start and poll imports."""
 
-    def __init__(self, management: DatabaseManager, guard: EndpointGuard, spool: SpoolDirectory) -> None:
-        self._database_manager, self._guard, self._spool = management, guard, spool
-        self._uploads: TransferTable[Upload] = TransferTable("import", _UNKNOWN_IMPORT_ADVICE)
+    def __init__(
+        self, management: DatabaseManager, guard: EndpointGuard, spool: ImportExportDirectory
+    ) -> None:
+        self._database_manager, self._access_guard, self._import_export_directory = management, guard, spool
+        self._uploads: ExpiringTransferStore[Upload] = ExpiringTransferStore(
+            "import", _IMPORT_NOT_FOUND_ADVICE
+        )
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the import endpoints."""
         rule, answers = (
-            AccessRule(Scope.ADMIN, _AUDIT_ACTION, audit_denials_only=True),
+            AccessRule(Scope.ADMIN, _AUDIT_LOG_ACTION_NAME, audit_denials_only=True),
             Answered[ImportState | UploadPlace],
         )
-        endpoints.add("POST", f"{DATABASE_PATH}/import", self.import_database, rule, answers)
+        endpoints.add("POST", f"{DATABASE_URL_PATH}/import", self.import_database, rule, answers)
         path, put = f"{_UPLOAD_URL_PATH}/{{key}}", AccessRule(None, max_body_bytes=0)
         endpoints.add(
             "PUT", path, self.put_upload, put, signed=True, request_media_type="application/octet-stream"
@@ -137,21 +141,23 @@ class ImportRoutes:
         `poll` reports the progress. If the same file is already uploaded and waiting, `init` starts its import
         instead. Requires the `admin` scope.
         """
-        entry = await self._database_manager.lookup(normalize_name_or_id(database))
+        entry = await self._database_manager.lookup(normalize_database_name_or_id(database))
         match body:
             case Poll():
                 return success_response(await self._poll_import(entry, body))
             case Ingest():
                 key = body.filename
             case Init():
-                found = self._find_waiting_upload(entry, body.etag)
+                found = self._find_upload_awaiting_import(entry, body.etag)
                 if found is None:
                     return success_response(
                         await self._create_upload(entry, body, external_base_url(request))
                     )
                 key = found
         return success_response(
-            await self._start_import(entry, key, body.etag, await self._guard.client_name(request))
+            await self._start_import(
+                entry, key, body.etag, await self._access_guard.client_name_for_audit(request)
+            )
         )
 
     async def put_upload(self, request: Request, key: str) -> Response:
@@ -161,12 +167,12 @@ class ImportRoutes:
         The response has the file's MD5 in the `ETag` header.
         """
         upload = self._uploads.get(key)
-        if upload.is_receiving or upload.import_job is not None:
+        if upload.is_upload_in_progress or upload.import_job is not None:
             raise RejectedRequest(
                 400,
                 "the file cannot be uploaded, because another upload of it is in flight or its import has started.",
             )
-        upload.is_receiving, upload.is_uploaded = True, False
+        upload.is_upload_in_progress, upload.is_uploaded = True, False
         try:
             await _receive_upload(request, upload)
             upload.is_uploaded = True
@@ -175,16 +181,16 @@ class ImportRoutes:
                 if not upload.is_uploaded:
                     await threads.run_in_thread(lambda: upload.path.unlink(missing_ok=True))
             finally:
-                upload.is_receiving = False
+                upload.is_upload_in_progress = False
         self._uploads.touch(key)
         return Response(headers={"etag": f'"{upload.etag}"'})
 
     async def _create_upload(self, entry: DatabaseEntry, body: Init, base: str) -> dict[str, str]:
-        path = await self._spool.new_path()
-        key = self._uploads.add(lambda: Upload(entry, body.etag.lower(), path, self._spool))
+        path = await self._import_export_directory.new_path()
+        key = self._uploads.add(lambda: Upload(entry, body.etag.lower(), path, self._import_export_directory))
         return {"filename": key, "upload_url": f"{base.rstrip('/')}{API_BASE_PATH}{_UPLOAD_URL_PATH}/{key}"}
 
-    def _find_waiting_upload(self, entry: DatabaseEntry, etag: str) -> str | None:
+    def _find_upload_awaiting_import(self, entry: DatabaseEntry, etag: str) -> str | None:
         """Return the key of an uploaded file with this database and etag whose import has not started, or None."""
 
         def is_waiting(one: Upload) -> bool:
@@ -208,19 +214,19 @@ class ImportRoutes:
                     400,
                     "the file has not been uploaded. Nothing was applied. Upload it to `upload_url` first.",
                 )
-            upload.import_job = self._spool.start_job(
+            upload.import_job = self._import_export_directory.start_job(
                 lambda watch: _import_uploaded_file(database, upload, who, watch)
             )
-        return await self._wait_for_import_state(upload, upload.import_job, key)
+        return await self._long_poll_import_status(upload, upload.import_job, key)
 
     async def _poll_import(self, entry: DatabaseEntry, body: Poll) -> dict[str, object]:
         upload = self._get_upload_of_database(entry, body.current_bookmark)
         if upload.import_job is None:
             raise RejectedRequest(400, "the import has not started. Send the `ingest` action before `poll`.")
-        return await self._wait_for_import_state(upload, upload.import_job, body.current_bookmark)
+        return await self._long_poll_import_status(upload, upload.import_job, body.current_bookmark)
 
-    async def _wait_for_import_state(
-        self, upload: Upload, job: TransferJob[CompletedImport], key: str
+    async def _long_poll_import_status(
+        self, upload: Upload, job: ImportExportJob[CompletedImport], key: str
     ) -> dict[str, object]:
         await job.wait()
         self._uploads.touch(key)
@@ -253,13 +259,13 @@ async def _receive_upload(request: Request, upload: Upload) -> None:
         digest.update(block)
         file.write(block)
 
-    with translate_file_errors(upload.path):
+    with translate_temp_file_os_errors(upload.path):
         file = await threads.run_in_thread(
             lambda: upload.path.open("wb"), discard=lambda opened: opened.close()
         )
         try:
             async with asyncio.timeout(limits.HTTP_FILE_SECONDS):
-                async for block in regroup_into_blocks(
+                async for block in coalesce_byte_chunks(
                     stream_body(request, limits.HTTP_UPLOAD_BYTES), _UPLOAD_WRITE_BLOCK_BYTES
                 ):
                     await threads.run_in_thread(write, block)
@@ -284,8 +290,10 @@ async def _import_uploaded_file(
     """Have the primary apply the uploaded file, and then remove the file."""
     began = time.perf_counter()
     try:
-        with audit_on_exit(who, _AUDIT_ACTION, upload.database_entry.name):
-            found = await database.import_file(upload.path, name=UNNAMED_FILE_LABEL, progress=watch)
+        with write_audit_record_on_exit(who, _AUDIT_LOG_ACTION_NAME, upload.database_entry.name):
+            found = await database.import_file(
+                upload.path, name=UNNAMED_IMPORT_FILE_DISPLAY_NAME, progress=watch
+            )
     finally:
         await asyncio.to_thread(upload.path.unlink, missing_ok=True)
     return CompletedImport(found, 1000 * (time.perf_counter() - began))

@@ -12,9 +12,9 @@ from starlette.responses import Response
 
 from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.tokens import Scope
-from raylite.router.http.endpoints import DATABASE_PATH, EndpointRegistry
+from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, error_response, success_response
-from raylite.router.http.error_text import RefusedQuery, query_error_text
+from raylite.router.http.error_text import InvalidQueryRequest, query_error_text
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import (
     AccountIdParameter,
@@ -29,14 +29,14 @@ from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     bearer_token,
     cancel_on_disconnect,
-    normalize_name_or_id,
+    normalize_database_name_or_id,
     run_in_thread_if_large,
 )
 from raylite.router.http.request_session import (
     ROWS_AND_COLUMNS_FORMAT,
     RequestSession,
     estimate_response_bytes,
-    format_results,
+    format_d1_results,
 )
 from raylite.router.http.requests import SqlWithParams, StatementGroup, split_into_statement_groups
 
@@ -57,14 +57,14 @@ class QueryRoutes:
     """The `query` and `raw` endpoints."""
 
     def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats) -> None:
-        self._databases, self._authorizer, self._query_stats = databases, authorizer, stats
+        self._database_finder, self._authorizer, self._query_stats = databases, authorizer, stats
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `query` and `raw` endpoints."""
         # READ admits read-only statements. A custom authorizer may grant WRITE without READ.
         rule = AccessRule(Scope.READ, alternative_scopes=(Scope.WRITE,))
-        endpoints.add("POST", f"{DATABASE_PATH}/query", self.query, rule, Answered[list[QueryResult]])
-        endpoints.add("POST", f"{DATABASE_PATH}/raw", self.raw, rule, Answered[list[RawResult]])
+        endpoints.add("POST", f"{DATABASE_URL_PATH}/query", self.query, rule, Answered[list[QueryResult]])
+        endpoints.add("POST", f"{DATABASE_URL_PATH}/raw", self.raw, rule, Answered[list[RawResult]])
 
     async def query(
         self,
@@ -100,9 +100,9 @@ class QueryRoutes:
         self, request: Request, database: str, body: Sql | Batch, session: str | None, results_format: str
     ) -> Response:
         _, may_write = await authorize_query(
-            self._authorizer, bearer_token(request), normalize_name_or_id(database)
+            self._authorizer, bearer_token(request), normalize_database_name_or_id(database)
         )
-        target = await self._databases.find(normalize_name_or_id(database))
+        target = await self._database_finder.find(normalize_database_name_or_id(database))
         sent = body.batch if isinstance(body, Batch) else [body]
         groups = await run_in_thread_if_large(
             partial(_split_into_single_statements, sent), sum(len(one.sql) for one in sent)
@@ -111,14 +111,16 @@ class QueryRoutes:
         try:
             asked = await cancel_on_disconnect(request, request_session.run(groups))
         except NotAllowed as error:
-            return error_response(RefusedQuery(query_error_text(error)), _bookmark_headers(request_session))
+            return error_response(
+                InvalidQueryRequest(query_error_text(error)), _bookmark_headers(request_session)
+            )
         except Error as error:
             return error_response(error, _bookmark_headers(request_session))
         statements = [one.statements[0] for one in groups]
         self._query_stats.add(target.database_id, statements, asked.answer.results)
         headers = _bookmark_headers(request_session)
         return await run_in_thread_if_large(
-            lambda: success_response(format_results(asked, groups, results_format), headers),
+            lambda: success_response(format_d1_results(asked, groups, results_format), headers),
             estimate_response_bytes(asked),
         )
 
@@ -126,7 +128,7 @@ class QueryRoutes:
 def _split_into_single_statements(sent: Sequence[Sql]) -> list[StatementGroup]:
     """Split the request's SQL into a `StatementGroup` for each statement, so that each gets its own result.
 
-    Raises `RefusedQuery` if the SQL or its parameters break Cloudflare D1's rules or exceed a limit.
+    Raises `InvalidQueryRequest` if the SQL or its parameters break Cloudflare D1's rules or exceed a limit.
     """
     groups = split_into_statement_groups([SqlWithParams(one.sql, one.params) for one in sent])
     return [StatementGroup((statement,)) for group in groups for statement in group.statements]

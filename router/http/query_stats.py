@@ -43,16 +43,18 @@ class QueryStats:
 
     def __init__(self, now: Callable[[], float] = time.time) -> None:
         self._unix_clock = now
-        self._totals: OrderedDict[QueryStatsKey, QueryTotals] = OrderedDict()
+        self._totals_by_database_hour_sql: OrderedDict[QueryStatsKey, QueryTotals] = OrderedDict()
 
     def add(self, database_id: str, statements: Iterable[Statement], results: Sequence[Rows]) -> None:
         """Record statements that have just run, with their results."""
         hour = int(self._unix_clock()) // HOUR_SECONDS * HOUR_SECONDS
         for statement, rows in zip(statements, results, strict=True):
             key = (database_id, hour, statement.sql[: limits.MAX_CACHED_SQL_CHARACTERS])
-            self._totals[key] = self._totals.pop(key, QueryTotals()) + _totals_of_one_execution(rows)
-            if len(self._totals) > limits.MAX_GATEWAY_STATS_ENTRIES:
-                self._totals.popitem(last=False)
+            self._totals_by_database_hour_sql[key] = self._totals_by_database_hour_sql.pop(
+                key, QueryTotals()
+            ) + _totals_of_one_execution(rows)
+            if len(self._totals_by_database_hour_sql) > limits.MAX_GATEWAY_STATS_ENTRIES:
+                self._totals_by_database_hour_sql.popitem(last=False)
 
     def totals_by_sql(
         self, database_id: str, start_time: float, end_time: float
@@ -62,7 +64,7 @@ class QueryStats:
         An empty `database_id` selects all databases.
         """
         totals: dict[tuple[str, str], QueryTotals] = {}
-        for (database, _, sql), one in self._totals_in_range(database_id, start_time, end_time):
+        for (database, _, sql), one in self._totals_in_time_range(database_id, start_time, end_time):
             totals[database, sql] = totals.get((database, sql), QueryTotals()) + one
         return totals
 
@@ -72,14 +74,14 @@ class QueryStats:
         An empty `database_id` selects all databases.
         """
         totals: dict[int, QueryTotals] = {}
-        for (_, hour, _), one in self._totals_in_range(database_id, start_time, end_time):
+        for (_, hour, _), one in self._totals_in_time_range(database_id, start_time, end_time):
             totals[hour] = totals.get(hour, QueryTotals()) + one
         return totals
 
-    def _totals_in_range(
+    def _totals_in_time_range(
         self, database_id: str, start_time: float, end_time: float
     ) -> Iterable[tuple[QueryStatsKey, QueryTotals]]:
-        for key, one in self._totals.items():
+        for key, one in self._totals_by_database_hour_sql.items():
             if database_id in ("", key[0]) and start_time - HOUR_SECONDS < key[1] <= end_time:
                 yield key, one
 

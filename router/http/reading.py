@@ -129,7 +129,7 @@ async def stream_body(request: Request, max_body_bytes: int) -> AsyncGenerator[b
         yield part
 
 
-async def regroup_into_blocks(parts: AsyncGenerator[bytes], size: int) -> AsyncGenerator[bytes]:
+async def coalesce_byte_chunks(parts: AsyncGenerator[bytes], size: int) -> AsyncGenerator[bytes]:
     """Regroup a byte stream into blocks of at least `size` bytes. The last block can be smaller."""
     block = bytearray()
     async for part in parts:
@@ -180,7 +180,7 @@ def format_database_uuid(database_id: str) -> str:
     return "-".join(database_id[begin:end] for begin, end in pairwise(_UUID_GROUP_OFFSETS))
 
 
-def normalize_name_or_id(text: str) -> str:
+def normalize_database_name_or_id(text: str) -> str:
     """Return a database id in its internal form if `text` is one, with or without dashes.
 
     Return a name unchanged.

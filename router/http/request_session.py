@@ -9,7 +9,12 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.query import Answer, Dialect, Mode, Rows, Statement, Value
-from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY_STATE, SessionState, initial_session_state
+from raylite.policies.session import (
+    ALWAYS_PRIMARY_SESSION_STATE,
+    FIRST_PRIMARY,
+    SessionState,
+    initial_session_state,
+)
 from raylite.router.execution.results import TimedResponse
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.http.ports import TargetDatabase
@@ -29,7 +34,7 @@ class RequestSession:
     """
 
     def __init__(self, target: TargetDatabase, constraint: str | None, *, may_write: bool = True) -> None:
-        self._client_requested_session = constraint is not None
+        self._has_session_header = constraint is not None
         self._query_runner = open_session(target, constraint, Dialect.D1, may_write=may_write)
 
     async def run(self, groups: Sequence[StatementGroup]) -> TimedResponse:
@@ -39,7 +44,7 @@ class RequestSession:
         """
         statements = tuple([statement for group in groups for statement in group.statements])
         mode = (
-            Mode.RUN if len(statements) == 1 and not _may_use_on_conflict_fail(statements[0]) else Mode.BATCH
+            Mode.RUN if len(statements) == 1 and not _may_have_or_fail_clause(statements[0]) else Mode.BATCH
         )
         return await self._query_runner.run_query(mode, statements, None)
 
@@ -50,7 +55,7 @@ class RequestSession:
         If the outcome of a write is unknown, this is `first-primary`, so that the client's next request goes
         to the primary.
         """
-        if not self._client_requested_session:
+        if not self._has_session_header:
             return ""
         return FIRST_PRIMARY if self._query_runner.doubts else self._query_runner.state.text
 
@@ -67,7 +72,7 @@ def open_session(
     return SessionAsker(target.router, target.database_id, seconds, state, dialect, only_reads=not may_write)
 
 
-def _may_use_on_conflict_fail(statement: Statement) -> bool:
+def _may_have_or_fail_clause(statement: Statement) -> bool:
     """Return whether the statement may use SQLite's OR FAIL conflict clause.
 
     After a failure, SQLite keeps the rows that such a statement has already changed, but Cloudflare D1 keeps none.
@@ -77,7 +82,7 @@ def _may_use_on_conflict_fail(statement: Statement) -> bool:
 
 def _initial_session_state(constraint: str | None) -> SessionState:
     if constraint is None:
-        return PRIMARY_ONLY_STATE
+        return ALWAYS_PRIMARY_SESSION_STATE
     return initial_session_state(constraint.strip()) if constraint.strip() else initial_session_state()
 
 
@@ -85,8 +90,8 @@ ROWS_AND_COLUMNS_FORMAT: Final = "ROWS_AND_COLUMNS"
 
 JsonValue = None | int | float | str | list[int] | msgspec.Raw
 _JSON_TEXT_BY_BYTE_VALUE: Final = [b"%d," % one for one in range(256)]
-_BLOB_CHUNK_BYTES: Final = 64 << 10
-_LARGE_RESULT_BYTES: Final = 80_000
+_BLOB_TO_JSON_CHUNK_BYTES: Final = 64 << 10
+_SKIP_VALUE_SIZING_ABOVE_BYTES: Final = 80_000
 
 
 def estimate_response_bytes(asked: TimedResponse) -> int:
@@ -96,14 +101,14 @@ def estimate_response_bytes(asked: TimedResponse) -> int:
     """
     results = asked.answer.results
     name_bytes = sum(len(one.rows) * sum([8 + len(name) for name in one.columns]) for one in results)
-    if name_bytes > _LARGE_RESULT_BYTES:
+    if name_bytes > _SKIP_VALUE_SIZING_ABOVE_BYTES:
         return name_bytes
     return name_bytes + sum(
         len(value) for one in results for row in one.rows for value in row if isinstance(value, str | bytes)
     )
 
 
-def format_results(
+def format_d1_results(
     asked: TimedResponse, groups: Sequence[StatementGroup], results_format: str
 ) -> list[dict[str, object]]:
     """Format a query's results as Cloudflare D1's JSON, with one result for each SQL string of the request.
@@ -116,20 +121,20 @@ def format_results(
     for one in groups:
         end = begin + len(one.statements)
         results = asked.answer.results[begin:end]
-        meta = _format_meta(asked.answer, results, asked.attempts)
+        meta = _format_d1_result_metadata(asked.answer, results, asked.attempts)
         formatted.append(
-            {"success": True, "results": _format_rows(results[-1], results_format), "meta": meta}
+            {"success": True, "results": _format_d1_rows(results[-1], results_format), "meta": meta}
         )
         begin = end
     return formatted
 
 
-def failure_body(text: str) -> dict[str, object]:
+def d1_error_response_body(text: str) -> dict[str, object]:
     """Return the response body for a failed statement or batch. Cloudflare's D1 binding reads only `error`."""
     return {"success": False, "error": text}
 
 
-def _format_rows(rows: Rows, results_format: str) -> object:
+def _format_d1_rows(rows: Rows, results_format: str) -> object:
     cells = [[to_json_value(one) for one in row] for row in rows.rows]
     if results_format == ROWS_AND_COLUMNS_FORMAT:
         return {"columns": rows.columns, "rows": cells}
@@ -143,16 +148,18 @@ def to_json_value(value: Value) -> JsonValue:
     """
     if not isinstance(value, bytes):
         return value
-    if len(value) <= _BLOB_CHUNK_BYTES:
+    if len(value) <= _BLOB_TO_JSON_CHUNK_BYTES:
         return list(value)
     text = bytearray(b"[")
-    for at in range(0, len(value), _BLOB_CHUNK_BYTES):
-        text += b"".join([_JSON_TEXT_BY_BYTE_VALUE[one] for one in value[at : at + _BLOB_CHUNK_BYTES]])
+    for at in range(0, len(value), _BLOB_TO_JSON_CHUNK_BYTES):
+        text += b"".join(
+            [_JSON_TEXT_BY_BYTE_VALUE[one] for one in value[at : at + _BLOB_TO_JSON_CHUNK_BYTES]]
+        )
     text[-1:] = b"]"
     return msgspec.Raw(text)
 
 
-def _format_meta(answer: Answer, results: Sequence[Rows], attempts: int) -> dict[str, object]:
+def _format_d1_result_metadata(answer: Answer, results: Sequence[Rows], attempts: int) -> dict[str, object]:
     metas = [one.meta for one in results]
     duration = sum(one.duration_ms for one in metas)
     return {

@@ -23,7 +23,7 @@ from raylite.router.http.error_text import (
     VACUUM_NOT_ALLOWED_MESSAGE,
     VALUE_TOO_BIG_MESSAGE,
     WRONG_PARAMETER_COUNT_MESSAGE,
-    RefusedQuery,
+    InvalidQueryRequest,
 )
 
 _VALID_BYTE_VALUES: Final = range(256)
@@ -38,7 +38,7 @@ _TOO_MANY_STATEMENTS_MESSAGE: Final = (
     f"the request has more than {limits.BATCH_STATEMENTS:,} statements. Nothing was run. "
     "Split it into smaller requests."
 )
-_BAD_PARAMETER_MESSAGE: Final = (
+_UNSUPPORTED_PARAMETER_TYPE_MESSAGE: Final = (
     "a parameter has an unsupported type. Nothing was run. "
     "Use null, a boolean, a number, a string, or an array of integers from 0 to 255."
 )
@@ -63,10 +63,10 @@ class StatementGroup(msgspec.Struct, frozen=True):
 _REQUEST_BODY_DECODER: Final = msgspec.json.Decoder(SqlWithParams | list[SqlWithParams])
 
 
-def decode_request(body: bytes) -> tuple[list[StatementGroup], bool]:
+def decode_query_request_body(body: bytes) -> tuple[list[StatementGroup], bool]:
     """Parse a JSON request body. Return its statement groups, and whether the body is a JSON array.
 
-    Raises `RefusedQuery` if the body is malformed, breaks Cloudflare D1's rules or exceeds a limit.
+    Raises `InvalidQueryRequest` if the body is malformed, breaks Cloudflare D1's rules or exceeds a limit.
     """
     try:
         with pause_gc():
@@ -74,7 +74,7 @@ def decode_request(body: bytes) -> tuple[list[StatementGroup], bool]:
                 _replace_lone_surrogate_escapes(body)
             )
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise RefusedQuery(
+        raise InvalidQueryRequest(
             f"invalid request body: {error}. Nothing was run. "
             'Send a JSON object with "sql" and optional "params", or an array of such objects.'
         ) from error
@@ -112,39 +112,39 @@ def split_into_statement_groups(sent: Iterable[SqlWithParams]) -> list[Statement
     As in Cloudflare D1, a string with only comments and whitespace gets no group.
 
     Raises:
-        RefusedQuery: The request has no statement, uses VACUUM, has an invalid parameter, or exceeds
+        InvalidQueryRequest: The request has no statement, uses VACUUM, has an invalid parameter, or exceeds
             a limit.
     """
     entries, groups, remaining = list(sent), list[StatementGroup](), limits.BATCH_STATEMENTS
     if len(entries) > remaining:
-        raise RefusedQuery(_TOO_MANY_STATEMENTS_MESSAGE)
+        raise InvalidQueryRequest(_TOO_MANY_STATEMENTS_MESSAGE)
     for entry in entries:
         group = _split_into_statements(entry, remaining)
         if group is not None:
             groups.append(group)
             remaining -= len(group.statements)
     if not groups:
-        raise RefusedQuery(NO_STATEMENT_MESSAGE)
+        raise InvalidQueryRequest(NO_STATEMENT_MESSAGE)
     return groups
 
 
 def _split_into_statements(entry: SqlWithParams, max_statements: int) -> StatementGroup | None:
     sql = _replace_lone_surrogates(entry.sql)
     if len(sql.encode()) > limits.SQL_BYTES:  # check before splitting, which costs time for each statement
-        raise RefusedQuery(STATEMENT_TOO_LONG_MESSAGE)
+        raise InvalidQueryRequest(STATEMENT_TOO_LONG_MESSAGE)
     if len(entry.params or ()) > limits.PARAMETERS:
-        raise RefusedQuery(WRONG_PARAMETER_COUNT_MESSAGE)
+        raise InvalidQueryRequest(WRONG_PARAMETER_COUNT_MESSAGE)
     split = list(islice(statements(sql), max_statements + 1))
     if len(split) > max_statements:
-        raise RefusedQuery(_TOO_MANY_STATEMENTS_MESSAGE)
+        raise InvalidQueryRequest(_TOO_MANY_STATEMENTS_MESSAGE)
     first, *rest = map(strip_trailing_comments, split or [""])
     if not first:
         return None
     sqls = [first, *[one.lstrip() for one in rest]]
     if any(len(one.encode()) > limits.D1_SQL_BYTES for one in sqls):
-        raise RefusedQuery(STATEMENT_TOO_LONG_MESSAGE)
+        raise InvalidQueryRequest(STATEMENT_TOO_LONG_MESSAGE)
     if any(map(is_vacuum, sqls)):
-        raise RefusedQuery(VACUUM_NOT_ALLOWED_MESSAGE)
+        raise InvalidQueryRequest(VACUUM_NOT_ALLOWED_MESSAGE)
     params = entry.params or []
     last = Statement(sqls[-1], tuple([_to_sqlite_value(one) for one in params]))
     return StatementGroup((*[Statement(one) for one in sqls[:-1]], last))
@@ -161,28 +161,30 @@ def _to_sqlite_value(value: object) -> Value:
         case bool():
             return "true" if value else "false"
         case int() | float():
-            return _to_real(value)
+            return _json_number_to_real(value)
         case str():
             text = _replace_lone_surrogates(value)
-            return _checked_value_size(text, len(text.encode()))
+            return _checked_parameter_size(text, len(text.encode()))
         case _:
-            return _to_blob(value)
+            return _json_array_to_blob(value)
 
 
-def _to_blob(value: object) -> Value:
+def _json_array_to_blob(value: object) -> Value:
     if not _is_list(value):
-        raise RefusedQuery(_BAD_PARAMETER_MESSAGE)
+        raise InvalidQueryRequest(_UNSUPPORTED_PARAMETER_TYPE_MESSAGE)
     numbers = [one for one in value if type(one) is int and one in _VALID_BYTE_VALUES]
     if len(numbers) != len(value):
-        raise RefusedQuery(_BAD_PARAMETER_MESSAGE)
-    return _checked_value_size(bytes(numbers), len(value))
+        raise InvalidQueryRequest(_UNSUPPORTED_PARAMETER_TYPE_MESSAGE)
+    return _checked_parameter_size(bytes(numbers), len(value))
 
 
-def _to_real(value: float) -> float:
+def _json_number_to_real(value: float) -> float:
     try:
         return float(value)
     except OverflowError as error:
-        raise RefusedQuery("a numeric parameter is too large for a 64-bit float. Nothing was run.") from error
+        raise InvalidQueryRequest(
+            "a numeric parameter is too large for a 64-bit float. Nothing was run."
+        ) from error
 
 
 def _replace_lone_surrogates(text: str) -> str:
@@ -198,9 +200,9 @@ def _replace_lone_surrogate_escapes(body: bytes) -> bytes:
     return _LONE_SURROGATE_ESCAPE.sub(rb"\\ufffd", body.replace(rb"\\", rb"\u005c"))
 
 
-def _checked_value_size(value: str | bytes, size: int) -> str | bytes:
+def _checked_parameter_size(value: str | bytes, size: int) -> str | bytes:
     if size > limits.D1_VALUE_BYTES:
-        raise RefusedQuery(VALUE_TOO_BIG_MESSAGE)
+        raise InvalidQueryRequest(VALUE_TOO_BIG_MESSAGE)
     return value
 
 

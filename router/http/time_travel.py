@@ -12,12 +12,12 @@ from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.moments import describe_point_in_time, parse_bookmark_or_none, parse_time_us
-from raylite.router.http.endpoints import DATABASE_PATH, EndpointRegistry
+from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import AccountIdParameter, DatabaseNameOrIdParameter, Moment, Restored
 from raylite.router.http.ports import DatabaseManager
-from raylite.router.http.reading import normalize_name_or_id
+from raylite.router.http.reading import normalize_database_name_or_id
 
 TimestampParameter = Annotated[str, Query(description="An ISO 8601 time, such as 2026-01-31T12:00:00Z.")]
 BookmarkParameter = Annotated[
@@ -35,14 +35,14 @@ class TimeTravelRoutes:
         """Register the Time Travel endpoints."""
         endpoints.add(
             "GET",
-            f"{DATABASE_PATH}/time_travel/bookmark",
+            f"{DATABASE_URL_PATH}/time_travel/bookmark",
             self.get_bookmark,
             AccessRule(Scope.READ),
             Answered[Moment],
         )
         restoring = AccessRule(Scope.ADMIN, "restore")
         endpoints.add(
-            "POST", f"{DATABASE_PATH}/time_travel/restore", self.restore, restoring, Answered[Restored]
+            "POST", f"{DATABASE_URL_PATH}/time_travel/restore", self.restore, restoring, Answered[Restored]
         )
 
     async def get_bookmark(
@@ -55,7 +55,7 @@ class TimeTravelRoutes:
 
         With `timestamp`, the bookmark identifies the last write at or before that time. Requires the `read` scope.
         """
-        opened = await self._database_manager.open(normalize_name_or_id(database))
+        opened = await self._database_manager.open(normalize_database_name_or_id(database))
         if not timestamp:
             return success_response({"bookmark": await _current_bookmark(opened)})
         parse_time_us(timestamp)
@@ -74,7 +74,7 @@ class TimeTravelRoutes:
         `previous_bookmark` in the response. Requires the `admin` scope.
         """
         moment = _checked_bookmark_or_timestamp(given, timestamp)
-        opened = await self._database_manager.open(normalize_name_or_id(database))
+        opened = await self._database_manager.open(normalize_database_name_or_id(database))
         restored = await opened.restore(moment)
         message = (
             f"Restored the database to {describe_point_in_time(moment)}. To undo "

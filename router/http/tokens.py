@@ -33,9 +33,9 @@ class TokenAuthorizer:
         database_id: Callable[[str], Awaitable[str]],
     ) -> None:
         self._fetch_tokens, self._look_up_database_id = fetch, database_id
-        self._tokens: dict[str, Token] = {}
+        self._cached_tokens_by_id: dict[str, Token] = {}
         self._has_fetched_tokens = False
-        self._fetch_started_at = float("-inf")
+        self._last_token_fetch_started_at = float("-inf")
         self._fetch_lock = asyncio.Lock()
         self._refresh_waiters_by_token_id: Counter[str] = Counter()
 
@@ -43,18 +43,20 @@ class TokenAuthorizer:
         """Refresh the cached tokens periodically until cancelled."""
         while True:
             with contextlib.suppress(Error):
-                await self._refresh()
+                await self._refresh_token_cache()
             await asyncio.sleep(limits.TOKENS_SECONDS)
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
         """Grant access if the token is valid and has the scope for the database. Return None to deny access."""
         parts = parse_token(token)
-        if parts is not None and parts[0] not in self._tokens:
-            await self._refresh(parts[0])
+        if parts is not None and parts[0] not in self._cached_tokens_by_id:
+            await self._refresh_token_cache(parts[0])
         valid = self.find_valid_token(token)
         if valid is None or not valid.scope.includes(scope):
             return None
-        if valid.database_id in ("", database) or await self._is_same_database(database, valid.database_id):
+        if valid.database_id in ("", database) or await self._resolves_to_database_id(
+            database, valid.database_id
+        ):
             return Leave(valid.database_id or database)
         return None
 
@@ -66,10 +68,10 @@ class TokenAuthorizer:
     def find_valid_token(self, text: str) -> Token | None:
         """Return the cached token that matches the bearer token `text`, or None if it is unknown, wrong or expired."""
         parts = parse_token(text)
-        token = self._tokens.get(parts[0]) if parts else None
+        token = self._cached_tokens_by_id.get(parts[0]) if parts else None
         return token if parts and token and token.accepts_secret(parts[1], time.time_ns() // 1000) else None
 
-    async def _is_same_database(self, database: str, database_id: str) -> bool:
+    async def _resolves_to_database_id(self, database: str, database_id: str) -> bool:
         """Return whether a name or id refers to the database with `database_id`.
 
         Both are looked up, because an undeleted database has a new id, and its former id also still works.
@@ -81,7 +83,7 @@ class TokenAuthorizer:
         except (DatabaseNotFound, InvalidName):
             return False
 
-    async def _refresh(self, token_id: str = "") -> None:
+    async def _refresh_token_cache(self, token_id: str = "") -> None:
         """Reload the cached API tokens, unless another fetch has started since this call was made.
 
         Fetches are rate-limited. Raises `Overloaded` if too many distinct tokens wait for a fetch, or if
@@ -102,14 +104,16 @@ class TokenAuthorizer:
         self._refresh_waiters_by_token_id[token_id] += 1
         try:
             async with self._fetch_lock:
-                if self._fetch_started_at > called_at:
+                if self._last_token_fetch_started_at > called_at:
                     if not self._has_fetched_tokens:
                         raise Unreachable("the registry", "the gateway could not load the list of API tokens")
                     return
-                await asyncio.sleep(self._fetch_started_at + _MIN_TOKEN_FETCH_INTERVAL_SECONDS - called_at)
-                self._fetch_started_at = time.monotonic()
+                await asyncio.sleep(
+                    self._last_token_fetch_started_at + _MIN_TOKEN_FETCH_INTERVAL_SECONDS - called_at
+                )
+                self._last_token_fetch_started_at = time.monotonic()
                 try:
-                    self._tokens = {one.token_id: one for one in await self._fetch_tokens()}
+                    self._cached_tokens_by_id = {one.token_id: one for one in await self._fetch_tokens()}
                     self._has_fetched_tokens = True
                 except Error:
                     if not self._has_fetched_tokens:  # report the outage instead of calling the token invalid

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, Generic, Protocol, TypeVar
 
 from raylite.actors.platform import threads
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded
 from raylite.router.features.files.transfer.common import ProgressCallback, Step
@@ -27,10 +27,12 @@ from raylite.router.http.reading import RejectedRequest
 
 JobResultT = TypeVar("JobResultT")
 
-_SPOOL_FULL_ADVICE: Final = "Try again after an import has finished or an export has been downloaded."
+_FILE_QUOTA_EXCEEDED_ADVICE: Final = (
+    "Try again after an import has finished or an export has been downloaded."
+)
 
 
-class SpoolDirectory:
+class ImportExportDirectory:
     """The directory of import and export files.
 
     It is created on first use, for this process and user only.
@@ -41,36 +43,36 @@ class SpoolDirectory:
         shutil.rmtree(folder, ignore_errors=True)
         self._folder = folder
         self._is_folder_created = False
-        self._lock = asyncio.Lock()
+        self._folder_lock = asyncio.Lock()
         self._job_tasks: set[asyncio.Task[object]] = set()
-        self._removal_tasks: set[asyncio.Task[None]] = set()
+        self._file_removal_tasks: set[asyncio.Task[None]] = set()
 
     async def new_path(self) -> Path:
         """Return a path for a new import or export file in the spool directory.
 
         Raises `Overloaded` if the directory exceeds its quota, or `StorageFull` if the disk is full.
         """
-        async with self._lock:
+        async with self._folder_lock:
             return await threads.run_in_thread(self._allocate_path_within_quota)
 
     def start_job(
         self, work: Callable[[ProgressCallback], Coroutine[object, object, JobResultT]]
-    ) -> TransferJob[JobResultT]:
+    ) -> ImportExportJob[JobResultT]:
         """Start a background job that uses the spool's files. `close` cancels it."""
-        job = TransferJob(work)
+        job = ImportExportJob(work)
         self._job_tasks.add(job.task)
         job.task.add_done_callback(self._job_tasks.discard)
         return job
 
     def remove(self, path: Path) -> None:
         """Remove a file in the background."""
-        removing = asyncio.get_running_loop().create_task(asyncio.to_thread(_unlink, path))
-        self._removal_tasks.add(removing)
-        removing.add_done_callback(self._removal_tasks.discard)
+        removing = asyncio.get_running_loop().create_task(asyncio.to_thread(_unlink_ignoring_errors, path))
+        self._file_removal_tasks.add(removing)
+        removing.add_done_callback(self._file_removal_tasks.discard)
 
-    async def wait_for_removals(self) -> None:
+    async def wait_for_file_removals(self) -> None:
         """Wait until all files that are being deleted in the background are gone."""
-        await asyncio.gather(*self._removal_tasks, return_exceptions=True)
+        await asyncio.gather(*self._file_removal_tasks, return_exceptions=True)
 
     async def close(self) -> None:
         """Cancel all jobs, and remove the directory."""
@@ -78,14 +80,14 @@ class SpoolDirectory:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self.wait_for_removals()
-        async with self._lock:  # `new_path` may be creating the folder.
+        await self.wait_for_file_removals()
+        async with self._folder_lock:  # `new_path` may be creating the folder.
             if self._is_folder_created:
                 self._is_folder_created = False
                 await threads.run_in_thread(lambda: shutil.rmtree(self._folder, ignore_errors=True))
 
     def _allocate_path_within_quota(self) -> Path:
-        with translate_file_errors(self._folder):
+        with translate_temp_file_os_errors(self._folder):
             if not self._is_folder_created:
                 self._folder.mkdir(mode=0o700, parents=True)
                 self._is_folder_created = True
@@ -94,12 +96,12 @@ class SpoolDirectory:
             raise Overloaded(
                 f"the gateway has used its quota of {limits.HTTP_SPOOL_BYTES:,} bytes for import and export files",
                 limits.HTTP_SPOOL_BYTES,
-                _SPOOL_FULL_ADVICE,
+                _FILE_QUOTA_EXCEEDED_ADVICE,
             )
         return self._folder / secrets.token_hex(8)
 
 
-def _unlink(path: Path) -> None:
+def _unlink_ignoring_errors(path: Path) -> None:
     with contextlib.suppress(OSError):  # `close` removes a leftover file with the folder
         path.unlink()
 
@@ -114,7 +116,7 @@ def _file_size(path: Path) -> int:
 _LOGGER: Final = logging.getLogger(__name__)
 
 
-class TransferJob(Generic[JobResultT]):
+class ImportExportJob(Generic[JobResultT]):
     """A running import or export. `work` receives a callback through which it reports its progress."""
 
     def __init__(self, work: Callable[[ProgressCallback], Coroutine[object, object, JobResultT]]) -> None:
@@ -175,7 +177,7 @@ def _log_unexpected_job_error(task: asyncio.Task[JobResultT]) -> None:
         _LOGGER.error("internal error during an import or export", exc_info=error)
 
 
-TRANSFER_KEY_BYTES = 24
+RANDOM_TRANSFER_ID_BYTES = 24
 
 
 class Transfer(Protocol):
@@ -204,7 +206,7 @@ class Transfer(Protocol):
 TransferT = TypeVar("TransferT", bound=Transfer)
 
 
-class TransferTable(Generic[TransferT]):
+class ExpiringTransferStore(Generic[TransferT]):
     """A gateway's imports or exports by key, ordered by their last use. A table belongs to one event loop.
 
     Args:
@@ -213,7 +215,7 @@ class TransferTable(Generic[TransferT]):
     """
 
     def __init__(self, kind: str, missing_advice: str) -> None:
-        self._transfer_kind, self._unknown_key_advice = kind, missing_advice
+        self._transfer_kind, self._transfer_not_found_advice = kind, missing_advice
         self._transfers: OrderedDict[str, TransferT] = OrderedDict()
         self._expiry_timers: dict[str, asyncio.TimerHandle] = {}
 
@@ -227,7 +229,7 @@ class TransferTable(Generic[TransferT]):
                 f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} unfinished {self._transfer_kind}s",
                 limits.HTTP_TRANSFERS,
             )
-        key = secrets.token_hex(TRANSFER_KEY_BYTES)
+        key = secrets.token_hex(RANDOM_TRANSFER_ID_BYTES)
         self._transfers[key] = make()
         self.touch(key)
         return key
@@ -239,7 +241,7 @@ class TransferTable(Generic[TransferT]):
                 404,
                 f"unknown {self._transfer_kind}: it has expired, it was started "
                 "on another gateway, or this gateway has "
-                f"restarted. {self._unknown_key_advice}",
+                f"restarted. {self._transfer_not_found_advice}",
             )
         self.touch(key)
         return self._transfers[key]
@@ -256,13 +258,15 @@ class TransferTable(Generic[TransferT]):
             self._expiry_timers.pop(key).cancel()
         self._transfers.move_to_end(key)
         loop = asyncio.get_running_loop()
-        self._expiry_timers[key] = loop.call_later(self._transfers[key].idle_ttl_seconds, self._expire, key)
+        self._expiry_timers[key] = loop.call_later(
+            self._transfers[key].idle_ttl_seconds, self._expire_unless_busy, key
+        )
 
     def evict_one(self) -> bool:
         """Drop the least recently used evictable transfer. Return False if there is none."""
         key = self.find(lambda one: one.is_evictable)
         if key is not None:
-            self._drop(key)
+            self._discard_transfer(key)
         return key is not None
 
     def clear(self) -> None:
@@ -274,12 +278,12 @@ class TransferTable(Generic[TransferT]):
             transfer.discard()
         self._transfers.clear()
 
-    def _expire(self, key: str) -> None:
+    def _expire_unless_busy(self, key: str) -> None:
         if self._transfers[key].is_busy:
             self.touch(key)
             return
-        self._drop(key)
+        self._discard_transfer(key)
 
-    def _drop(self, key: str) -> None:
+    def _discard_transfer(self, key: str) -> None:
         self._expiry_timers.pop(key).cancel()
         self._transfers.pop(key).discard()

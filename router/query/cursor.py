@@ -11,11 +11,11 @@ from raylite.policies import limits
 from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor, RenewCursor
 from raylite.policies.errors import CursorLost, Error, LimitExceeded, OutcomeUnknown, Unavailable
 from raylite.policies.query import error_from_failure
-from raylite.router.query.request import SHUTDOWN_REASON
+from raylite.router.query.request import CLIENT_SHUTDOWN_MESSAGE
 from raylite.router.query.router import Router
 
-_RENEWALS_PER_LEASE: Final = 4
-_cursor_tasks: Final[set[asyncio.Task[None]]] = set()
+_RENEWALS_PER_CURSOR_LEASE_PERIOD: Final = 4
+_running_fetch_and_close_tasks: Final[set[asyncio.Task[None]]] = set()
 """References to the running tasks of all cursors, because an event loop holds its tasks only weakly."""
 
 
@@ -30,14 +30,14 @@ class CursorBatchFetcher:
         cursor: The cursor's id.
 
     Attributes:
-        was_recently_read: Set by any thread when the program reads a row. The lease is no longer renewed
+        was_read_since_lease_renewal: Set by any thread when the program reads a row. The lease is no longer renewed
             after `CURSOR_IDLE_SECONDS` without a read.
     """
 
     def __init__(self, router: Router, actor: str, cursor: str) -> None:
-        self._database_name, self._actor, self._cursor_id = router.name, actor, cursor
-        self._transport, self._route_directory = router.transport_and_directory()
-        self.was_recently_read = False
+        self._database_name, self._serving_actor_name, self._cursor_id = router.name, actor, cursor
+        self._transport, self._route_directory = router.transport_and_route_directory()
+        self.was_read_since_lease_renewal = False
         self._prefetched_batch: CursorBatch | None = None
         self._error: Error | None = None
         self._batch_arrived_event, self._batch_taken_event = asyncio.Event(), asyncio.Event()
@@ -80,27 +80,27 @@ class CursorBatchFetcher:
         The task never fails. Calling this method again is safe.
         """
         self._prefetched_batch = None
-        self._fail(CursorLost(self._database_name, "the cursor was closed"))
+        self._set_error_and_wake_reader(CursorLost(self._database_name, "the cursor was closed"))
         if self._fetch_task is not None:
             self._fetch_task.cancel()
         return self._start_close_task()
 
-    def _fail(self, error: Error) -> None:
+    def _set_error_and_wake_reader(self, error: Error) -> None:
         self._error = self._error or error
         self._batch_arrived_event.set()
 
     def _start_close_task(self) -> asyncio.Task[None]:
         if self._close_task is None:
             self._close_task = _keep_task_referenced(
-                asyncio.get_running_loop().create_task(self._send_close())
+                asyncio.get_running_loop().create_task(self._send_close_cursor_request())
             )
         return self._close_task
 
     async def _send_cursor_request(self, request: CursorRequest, seconds: float) -> object:
         self._route_directory.cached_route(self._database_name)  # raises if the client has shut down
-        return await self._transport.send_transfer_request(self._actor, request, seconds)
+        return await self._transport.send_transfer_request(self._serving_actor_name, request, seconds)
 
-    async def _send_close(self) -> None:
+    async def _send_close_cursor_request(self) -> None:
         with contextlib.suppress(Error):  # the cursor then expires
             await self._send_cursor_request(
                 CloseCursor(self._cursor_id), limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
@@ -109,20 +109,20 @@ class CursorBatchFetcher:
     async def _run_fetch_loop(self) -> None:
         try:
             for number in count():
-                self._prefetched_batch = batch = await self._fetch(number)
+                self._prefetched_batch = batch = await self._fetch_batch(number)
                 self._batch_taken_event.clear()
                 self._batch_arrived_event.set()
                 if batch.is_last:
                     break
                 await self._renew_lease_until_batch_taken()
         except Error as error:
-            self._fail(error)
+            self._set_error_and_wake_reader(error)
         except BaseException:  # the event loop is ending, or `close` has set its own error
-            self._fail(CursorLost(self._database_name, SHUTDOWN_REASON))
+            self._set_error_and_wake_reader(CursorLost(self._database_name, CLIENT_SHUTDOWN_MESSAGE))
             raise
         self._start_close_task()
 
-    async def _fetch(self, number: int) -> CursorBatch:
+    async def _fetch_batch(self, number: int) -> CursorBatch:
         """Fetch a batch of rows from the cursor. A broken connection loses no rows, so retry for a limited time."""
         loop, request = asyncio.get_running_loop(), FetchCursor(self._cursor_id, number)
         give_up_at = None
@@ -144,13 +144,16 @@ class CursorBatchFetcher:
             give_up_at = None
 
     async def _renew_lease_until_batch_taken(self) -> None:
-        interval, idle = limits.CURSOR_LEASE_SECONDS / _RENEWALS_PER_LEASE, 0.0
+        interval, idle = limits.CURSOR_LEASE_SECONDS / _RENEWALS_PER_CURSOR_LEASE_PERIOD, 0.0
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(interval):
                     await self._batch_taken_event.wait()
                 return
-            idle, self.was_recently_read = 0.0 if self.was_recently_read else idle + interval, False
+            idle, self.was_read_since_lease_renewal = (
+                0.0 if self.was_read_since_lease_renewal else idle + interval,
+                False,
+            )
             if idle >= limits.CURSOR_IDLE_SECONDS:
                 reason = f"the program read no row from it for {limits.CURSOR_IDLE_SECONDS:g} s"
                 raise CursorLost(self._database_name, reason)
@@ -159,6 +162,6 @@ class CursorBatchFetcher:
 
 
 def _keep_task_referenced(task: asyncio.Task[None]) -> asyncio.Task[None]:
-    _cursor_tasks.add(task)
-    task.add_done_callback(_cursor_tasks.discard)
+    _running_fetch_and_close_tasks.add(task)
+    task.add_done_callback(_running_fetch_and_close_tasks.discard)
     return task

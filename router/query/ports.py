@@ -21,7 +21,7 @@ class Route(msgspec.Struct, frozen=True):
         database_id: The database's id.
         primary: The primary's actor.
         actors_nearest_first: The actors that can serve a read, best first. The list includes the primary.
-        is_nearest_actor_in_shared_host: Whether the first of those runs in a host actor, which serves many
+        nearest_actor_shares_process: Whether the first of those runs in a host actor, which serves many
             databases. Only the host process may then open its database file.
         on_demand_replica_region: The region of a nearer replica that a session read should start, or "".
     """
@@ -29,7 +29,7 @@ class Route(msgspec.Struct, frozen=True):
     database_id: str
     primary: str
     actors_nearest_first: list[str]
-    is_nearest_actor_in_shared_host: bool = False
+    nearest_actor_shares_process: bool = False
     on_demand_replica_region: str = ""
 
     @classmethod
@@ -142,7 +142,7 @@ class RouteDirectory(Protocol):
         """
         ...
 
-    def on_database_responded(self, name: str) -> None:
+    def on_database_reachable_again(self, name: str) -> None:
         """Record that a database has responded to a query after earlier attempts failed."""
         ...
 

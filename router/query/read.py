@@ -1,7 +1,7 @@
 """The read path: an in-process read, the nearest replica, a hedged attempt at the next replica, and the primary.
 
 A read is sent with `expect_read`, so the server never lets it write. It therefore needs no idempotency key, can be
-sent to several actors at once, and never has an unknown outcome. If the server responds with `NEEDS_WRITER`, the query
+sent to several actors at once, and never has an unknown outcome. If the server responds with `RESEND_AS_WRITE_RESPONSE`, the query
 continues on the write path.
 """
 
@@ -27,14 +27,14 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Query, error_from_failure
+from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Query, error_from_failure
 from raylite.router.query.ports import Reply, Route
 from raylite.router.query.request import (
+    CLIENT_SHUTDOWN_MESSAGE,
     RETRY_BACKOFF,
-    SHUTDOWN_REASON,
-    AttemptFuture,
     DatabaseRoutingState,
     QueryRequest,
+    QueryResponseFuture,
     query_id_counter,
 )
 from raylite.router.query.write import WritePermit, WriteRequest
@@ -91,7 +91,7 @@ class ReadRequest(QueryRequest):
     """
 
     _is_cancelled = False
-    _write_connection_request: QueryRequest | None = None
+    _request_resent_to_writer: QueryRequest | None = None
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class ReadRequest(QueryRequest):
         number = query.number or next(query_id_counter)
         super().__init__(msgspec.structs.replace(query, number=number, expect_read=expect_read), destination)
         self._write_permit = permit
-        self._attempts_in_flight: dict[AttemptFuture, str] = {}
+        self._attempts_in_flight: dict[QueryResponseFuture, str] = {}
 
     @property
     def query(self) -> Query:
@@ -112,13 +112,13 @@ class ReadRequest(QueryRequest):
 
         It has an idempotency key only if it turned out to write, and was resent as a write.
         """
-        return self._query if self._write_connection_request is None else self._write_connection_request.query
+        return self._query if self._request_resent_to_writer is None else self._request_resent_to_writer.query
 
     def cancel(self) -> None:
         """Ask the server to interrupt the query, and never resend it as a write. See `QueryRequest.cancel`."""
         self._is_cancelled = True
-        if self._write_connection_request is not None:
-            self._write_connection_request.cancel()
+        if self._request_resent_to_writer is not None:
+            self._request_resent_to_writer.cancel()
         elif (
             self._query.watch is None or not self._query.watch.after
         ):  # a waiting poll has nothing to interrupt
@@ -128,8 +128,8 @@ class ReadRequest(QueryRequest):
         """Cancel the query and stop all retries, even if the query has been resent as a write."""
         await (
             super().cancel_and_stop_retries()
-            if self._write_connection_request is None
-            else self._write_connection_request.cancel_and_stop_retries()
+            if self._request_resent_to_writer is None
+            else self._request_resent_to_writer.cancel_and_stop_retries()
         )
 
     def _choose_first_actor(self, route: Route) -> str:
@@ -154,41 +154,43 @@ class ReadRequest(QueryRequest):
             return []
         return [self._route.primary] if self._query.primary else self._route.actors_nearest_first
 
-    def _finish(self, answer: Answer | Failure) -> None:
+    def _handle_final_response(self, answer: Answer | Failure) -> None:
         if isinstance(answer, Answer):
-            super()._finish(answer)
+            super()._handle_final_response(answer)
             if self._query.expect_read and not self._query.at:
                 self._routing_state.fast_statement_cache.record_durations(
                     self._query.statements, answer.results
                 )
-        elif answer == NEEDS_WRITER:
+        elif answer == RESEND_AS_WRITE_RESPONSE:
             self._resend_to_write_connection()
         else:
-            super()._finish(answer)
+            super()._handle_final_response(answer)
 
     def _resend_to_write_connection(self) -> None:
         query, destination = self._query, self._routing_state
         destination.fast_statement_cache.mark_slow(query.statements)
         if self._is_cancelled or self.reply.done():
-            self._fail(Cancelled("the query"))
+            self._set_reply_exception(Cancelled("the query"))
             return
         if not query.expect_read:
-            self._fail(NotAllowed("writing with read-only access", "Use a connection that may write."))
+            self._set_reply_exception(
+                NotAllowed("writing with read-only access", "Use a connection that may write.")
+            )
             return
         if query.at or query.only_reads:
             # The server rejects a write in such a query with or without the flag, so it is still a read.
             query = msgspec.structs.replace(query, primary=True)
-            self._write_connection_request = ReadRequest(query, destination, expect_read=False)
+            self._request_resent_to_writer = ReadRequest(query, destination, expect_read=False)
         elif self._write_permit is None or self._write_permit.try_claim():
-            self._write_connection_request = WriteRequest(query, destination)
+            self._request_resent_to_writer = WriteRequest(query, destination)
         else:
-            self._fail(Cancelled("the query"))
+            self._set_reply_exception(Cancelled("the query"))
             return
-        self._write_connection_request.take_over_from_read_request(self)
+        self._request_resent_to_writer.take_over_from_read_request(self)
 
     async def _retry_until_response(self) -> Answer | Failure:
         answer = None
-        if self._first_attempt is None:
+        if self._first_attempt_future is None:
             await self._refresh_route()
             actors = self._candidate_actors()
         else:
@@ -196,7 +198,7 @@ class ReadRequest(QueryRequest):
             actor, *actors = self._candidate_actors()
             if actor == self._route.primary:
                 self._schedule_unresponsive_primary_reports(self._started_at_loop_time)
-            self._attempts_in_flight[self._first_attempt] = actor
+            self._attempts_in_flight[self._first_attempt_future] = actor
             answer = await self._wait_for_any_attempt(0.0, has_next=bool(actors))
         for failures in count():
             answer = answer or await self._try_actors_in_order(actors)
@@ -222,7 +224,7 @@ class ReadRequest(QueryRequest):
                 or len(self._attempts_in_flight) >= limits.MAX_CONCURRENT_READ_ATTEMPTS
             ):
                 break
-            attempt = self._loop.create_task(self._send(actor))
+            attempt = self._loop.create_task(self._send_attempt(actor))
             self._attempts_in_flight[attempt] = actor
             hedge_at = self._loop.time() + limits.READ_ATTEMPT_SECONDS
             while attempt in self._attempts_in_flight and (left := hedge_at - self._loop.time()) > 0:
@@ -249,7 +251,7 @@ class ReadRequest(QueryRequest):
                     raise
                 self._last_error = error
                 continue
-            if isinstance(response, Answer) or response == NEEDS_WRITER:
+            if isinstance(response, Answer) or response == RESEND_AS_WRITE_RESPONSE:
                 return response
             reported = error_from_failure(response)
             if not self._should_retry(reported, has_next=has_next):
@@ -269,16 +271,16 @@ class ReadRequest(QueryRequest):
 
     def _deadline_exceeded_error(self) -> Error:
         if not self._attempts_in_flight:
-            return self._timeout_error()
+            return self._no_time_to_retry_error()
         silent = ", ".join(self._attempts_in_flight.values())
         return self._unreachable_error(f"{silent} did not respond within {self._query.seconds:g} s")
 
-    def _shutdown_error(self) -> Error:
-        return self._unreachable_error(SHUTDOWN_REASON)
+    def _client_shutdown_error(self) -> Error:
+        return self._unreachable_error(CLIENT_SHUTDOWN_MESSAGE)
 
-    async def _clean_up(self) -> None:
+    async def _cancel_background_work(self) -> None:
         for attempt in self._attempts_in_flight:
             attempt.cancel()
-        await super()._clean_up()
+        await super()._cancel_background_work()
         if self._attempts_in_flight:
             await asyncio.gather(*self._attempts_in_flight, return_exceptions=True)

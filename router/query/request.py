@@ -33,8 +33,8 @@ from raylite.policies.sql.hints import FastStatementCache
 from raylite.router.query.ports import Reply, Route, RouteDirectory, Transport
 
 RETRY_BACKOFF: Final = Backoff(0.02, 0.5)
-CHECK_RAYLITE_STATUS_ADVICE: Final = "Run `raylite status` to see why the database is unavailable"
-SHUTDOWN_REASON: Final = "the client shut down before the response arrived"
+DATABASE_UNAVAILABLE_ADVICE: Final = "Run `raylite status` to see why the database is unavailable"
+CLIENT_SHUTDOWN_MESSAGE: Final = "the client shut down before the response arrived"
 
 _ERRORS_RETRIED_UNTIL_DEADLINE: Final = (Unreachable, NotPrimary, Interrupted)
 _ERRORS_RETRIED_BRIEFLY: Final = (NoQuorum, DatabaseNotFound)
@@ -50,7 +50,7 @@ query_id_counter: Final = count(1 << 47 | secrets.randbits(47))
 It starts at a random number, so that the ids of different processes do not collide.
 """
 
-AttemptFuture = asyncio.Future[Answer | Failure]
+QueryResponseFuture = asyncio.Future[Answer | Failure]
 
 
 @dataclass(slots=True)
@@ -84,10 +84,10 @@ class QueryRequest(abc.ABC):
 
     _attempt_count = 0
     _transient_error_retry_deadline = 0.0
-    _was_unreachable = False
+    _was_database_unreachable = False
     _route: Route | None = None
-    _first_attempt: AttemptFuture | None = None
-    _first_attempt_timer: asyncio.TimerHandle | None = None
+    _first_attempt_future: QueryResponseFuture | None = None
+    _slow_first_attempt_timer: asyncio.TimerHandle | None = None
     _retry_task: asyncio.Task[None] | None = None
     _unresponsive_primary_timer: asyncio.TimerHandle | None = None
     _unresponsive_primary_report_task: asyncio.Task[None] | None = None
@@ -117,15 +117,15 @@ class QueryRequest(abc.ABC):
         query = self._query
         route = destination.route_directory.cached_route(destination.name)
         if route is not None and route.database_id == query.database:
-            self._first_attempt = destination.transport.send_if_connected(
+            self._first_attempt_future = destination.transport.send_if_connected(
                 self._choose_first_actor(route), query
             )
-        if self._first_attempt is None:
+        if self._first_attempt_future is None:
             self._start_retry_task()
             return
         self._route, self._attempt_count = route, 1
-        self._first_attempt.add_done_callback(self._on_first_attempt_done)
-        self._first_attempt_timer = loop.call_later(
+        self._first_attempt_future.add_done_callback(self._on_first_attempt_done)
+        self._slow_first_attempt_timer = loop.call_later(
             min(query.seconds, limits.READ_ATTEMPT_SECONDS), self._start_retry_task
         )
 
@@ -161,15 +161,15 @@ class QueryRequest(abc.ABC):
     async def cancel_and_stop_retries(self) -> None:
         """Cancel the query and send no further attempt. A write that was sent may still take effect."""
         self.cancel()
-        if self._first_attempt_timer is not None:
-            self._first_attempt_timer.cancel()
+        if self._slow_first_attempt_timer is not None:
+            self._slow_first_attempt_timer.cancel()
         if self._retry_task is not None:
             self._retry_task.cancel()
             await asyncio.gather(self._retry_task, return_exceptions=True)
-        elif self._first_attempt is not None:
-            self._first_attempt_timer = None
-            self._first_attempt.cancel()
-            await asyncio.gather(self._first_attempt, return_exceptions=True)
+        elif self._first_attempt_future is not None:
+            self._slow_first_attempt_timer = None
+            self._first_attempt_future.cancel()
+            await asyncio.gather(self._first_attempt_future, return_exceptions=True)
 
     # What reads and writes do differently
 
@@ -189,28 +189,28 @@ class QueryRequest(abc.ABC):
         """Return the error for a request that still had no response shortly after the query's deadline."""
 
     @abc.abstractmethod
-    def _shutdown_error(self) -> Error:
+    def _client_shutdown_error(self) -> Error:
         """Return the error for a request whose task was cancelled."""
 
     # Completion
 
-    def _on_first_attempt_done(self, first: AttemptFuture) -> None:
-        if self._retry_task is not None or self._first_attempt_timer is None:
+    def _on_first_attempt_done(self, first: QueryResponseFuture) -> None:
+        if self._retry_task is not None or self._slow_first_attempt_timer is None:
             return
-        self._first_attempt_timer.cancel()
+        self._slow_first_attempt_timer.cancel()
         if first.cancelled() or first.exception() is not None or not isinstance(first.result(), Answer):
             self._start_retry_task()
         else:
-            self._finish(first.result())
+            self._handle_final_response(first.result())
 
-    def _finish(self, answer: Answer | Failure) -> None:
+    def _handle_final_response(self, answer: Answer | Failure) -> None:
         if not self.reply.done():
             self.reply.set_result(
                 Reply(answer, self._attempt_count, 1000 * (boottime() - self._started_at_boottime))
             )
         self._routing_state.newest_bookmark = max(self._routing_state.newest_bookmark, answer.bookmark)
 
-    def _fail(self, error: Exception) -> None:
+    def _set_reply_exception(self, error: Exception) -> None:
         if not self.reply.done():
             self.reply.set_exception(error)
 
@@ -226,21 +226,21 @@ class QueryRequest(abc.ABC):
         except Error as error:
             outcome = error
         except asyncio.CancelledError:
-            self._fail(self._shutdown_error())
+            self._set_reply_exception(self._client_shutdown_error())
             raise
         except Exception as error:  # a bug must not leave the caller waiting
-            self._fail(error)
+            self._set_reply_exception(error)
             raise
         finally:
-            await self._clean_up()
+            await self._cancel_background_work()
         if isinstance(outcome, Error):
-            self._fail(outcome)
+            self._set_reply_exception(outcome)
         else:
-            if self._was_unreachable:
-                self._routing_state.route_directory.on_database_responded(self._routing_state.name)
-            self._finish(outcome)
+            if self._was_database_unreachable:
+                self._routing_state.route_directory.on_database_reachable_again(self._routing_state.name)
+            self._handle_final_response(outcome)
 
-    async def _clean_up(self) -> None:
+    async def _cancel_background_work(self) -> None:
         if self._unresponsive_primary_timer is not None:
             self._unresponsive_primary_timer.cancel()
         if self._unresponsive_primary_report_task is not None:
@@ -270,7 +270,9 @@ class QueryRequest(abc.ABC):
         if not self._is_transient_error(self._last_error):
             raise self._last_error
 
-    def _send(self, actor: str, *, repeated: bool = False) -> Coroutine[object, object, Answer | Failure]:
+    def _send_attempt(
+        self, actor: str, *, repeated: bool = False
+    ) -> Coroutine[object, object, Answer | Failure]:
         self._attempt_count += 1
         if self._route is not None and actor == self._route.primary:
             self._schedule_unresponsive_primary_reports(self._loop.time())
@@ -292,24 +294,24 @@ class QueryRequest(abc.ABC):
         """Wait before the next attempt. Raise the timeout error if no time would be left for it."""
         seconds = RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
         if self._seconds_left() <= seconds:
-            raise self._timeout_error()
+            raise self._no_time_to_retry_error()
         if isinstance(
             self._last_error, _ERRORS_REPORTED_AS_TIMEOUT
         ):  # the database may have hibernated or moved
-            self._was_unreachable = True
+            self._was_database_unreachable = True
             await self._routing_state.route_directory.wait_for_route_change(
                 self._routing_state.name, self._route, seconds
             )
         else:
             await asyncio.sleep(seconds)
 
-    def _timeout_error(self) -> Error:
+    def _no_time_to_retry_error(self) -> Error:
         """Return the error to raise when no attempt is in flight and too little time remains for a retry."""
         last = self._last_error or self._unreachable_error("the location of the primary is not known")
         if not isinstance(last, _ERRORS_REPORTED_AS_TIMEOUT):
             return last
         reason = f"the query timed out after {self._query.seconds:g} s. Last error: {last.summary}"
-        return self._unreachable_error(reason, f"{CHECK_RAYLITE_STATUS_ADVICE}, then try again.")
+        return self._unreachable_error(reason, f"{DATABASE_UNAVAILABLE_ADVICE}, then try again.")
 
     def _unreachable_error(self, reason: str, advice: str = "") -> Unreachable:
         return Unreachable(f"database {self._routing_state.name!r}", reason, advice)

@@ -36,7 +36,7 @@ class Router:
         config: Config = DEFAULT_CONFIG,
     ) -> None:
         self.name, self.region, self.config = name, region, config
-        self._transport, self._directory = transport, directory
+        self._transport, self._route_directory = transport, directory
         self._routing_state = DatabaseRoutingState(name, transport, directory, FastStatementCache())
 
     async def run_query(self, query: Query, permit: WritePermit | None = None) -> Reply:
@@ -87,21 +87,21 @@ class Router:
         """
         return try_read_on_calling_thread(query, self._routing_state, self.region, seen, may_block=waits)
 
-    def transport_and_directory(self) -> tuple[Transport, RouteDirectory]:
+    def transport_and_route_directory(self) -> tuple[Transport, RouteDirectory]:
         """Return the router's current `Transport` and `RouteDirectory`.
 
         Background tasks use these objects instead of the router, so that they never make a disconnected client
         reconnect.
         """
-        return self._transport, self._directory
+        return self._transport, self._route_directory
 
     async def nearest_actors(self) -> list[str]:
         """Return the actors of the primary and all usable replicas, nearest first."""
-        return (await self._directory.get_route(self.name)).actors_nearest_first
+        return (await self._route_directory.get_route(self.name)).actors_nearest_first
 
     async def primary(self) -> str:
         """Return the actor name of the database's primary."""
-        return (await self._directory.get_route(self.name)).primary
+        return (await self._route_directory.get_route(self.name)).primary
 
     async def send_transfer_request(
         self, actor: str, request: TransferRequest, seconds: float

@@ -33,11 +33,11 @@ from raylite.policies.errors import (
     TransactionLost,
 )
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode, Query, error_from_failure
-from raylite.policies.retry import AttemptEvent, WriteAttemptState
+from raylite.policies.retry import WriteAttemptEvent, WriteAttemptState
 from raylite.router.query.ports import Route
 from raylite.router.query.request import (
-    CHECK_RAYLITE_STATUS_ADVICE,
-    SHUTDOWN_REASON,
+    CLIENT_SHUTDOWN_MESSAGE,
+    DATABASE_UNAVAILABLE_ADVICE,
     DatabaseRoutingState,
     QueryRequest,
     query_id_counter,
@@ -84,14 +84,14 @@ class WriteRequest(QueryRequest):
     A query that arrives here with a key is a retry of an earlier write whose outcome is unknown.
     """
 
-    _retry_state = WriteAttemptState.NOT_APPLIED
+    _write_outcome_state = WriteAttemptState.NOT_APPLIED
     _in_doubt_reason = "the response to an earlier attempt at this write was lost"
     _actor_of_pending_attempt = ""
 
     def __init__(self, query: Query, destination: DatabaseRoutingState) -> None:
         key, since = query.key, query.since
         if key:
-            self._retry_state = WriteAttemptState.IN_DOUBT
+            self._write_outcome_state = WriteAttemptState.IN_DOUBT
         elif query.mode is Mode.COMMIT or not (query.transaction or query.mode is Mode.SCRIPT):
             key, since = (
                 machine.current_machine.secure_random_bytes(IDEMPOTENCY_KEY_BYTES),
@@ -105,18 +105,24 @@ class WriteRequest(QueryRequest):
         return route.primary
 
     async def _retry_until_response(self) -> Answer | Failure:
-        if self._first_attempt is not None:
+        if self._first_attempt_future is not None:
             assert self._route is not None, "the first attempt used this route"
             self._schedule_unresponsive_primary_reports(self._started_at_loop_time)
-            if (answer := await self._wait_for_attempt(self._route.primary, self._first_attempt)) is not None:
+            if (
+                answer := await self._wait_for_attempt_response(
+                    self._route.primary, self._first_attempt_future
+                )
+            ) is not None:
                 return answer
             await self._back_off(0)
-        for failures in count(self._first_attempt is not None):
+        for failures in count(self._first_attempt_future is not None):
             await self._refresh_route()
             if self._route is not None and self._seconds_left():
                 primary = self._route.primary
-                sending = self._send(primary, repeated=self._retry_state is WriteAttemptState.IN_DOUBT)
-                if (answer := await self._wait_for_attempt(primary, sending)) is not None:
+                sending = self._send_attempt(
+                    primary, repeated=self._write_outcome_state is WriteAttemptState.IN_DOUBT
+                )
+                if (answer := await self._wait_for_attempt_response(primary, sending)) is not None:
                     return answer
             await self._back_off(failures)
         raise AssertionError("unreachable: the deadline ends the loop")
@@ -125,19 +131,19 @@ class WriteRequest(QueryRequest):
         try:
             await super()._refresh_route()
         except Error as error:  # the database was deleted, or this process has disconnected
-            if self._retry_state is WriteAttemptState.IN_DOUBT:
+            if self._write_outcome_state is WriteAttemptState.IN_DOUBT:
                 raise self._outcome_unknown_error(self._in_doubt_reason) from error
             raise
 
-    async def _wait_for_attempt(
+    async def _wait_for_attempt_response(
         self, actor: str, response: Awaitable[Answer | Failure]
     ) -> Answer | Failure | None:
         """Wait for the response to one attempt at the write.
 
         Return the final response, return None to retry, or raise the final error.
         """
-        self._retry_state, self._actor_of_pending_attempt = (
-            self._retry_state.next_state(AttemptEvent.SENT),
+        self._write_outcome_state, self._actor_of_pending_attempt = (
+            self._write_outcome_state.next_state(WriteAttemptEvent.SENT),
             actor,
         )
         try:
@@ -146,12 +152,12 @@ class WriteRequest(QueryRequest):
             outcome = raised
         self._actor_of_pending_attempt = ""
         if isinstance(outcome, Answer):
-            self._retry_state = self._retry_state.next_state(AttemptEvent.ANSWERED)
+            self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.ANSWERED)
             return outcome
 
         error = error_from_failure(outcome) if isinstance(outcome, Failure) else outcome
         if isinstance(error, OutcomeUnknown):
-            self._retry_state = self._retry_state.next_state(AttemptEvent.LOST)
+            self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.LOST)
             self._in_doubt_reason = (
                 error.reason if error.database == self._routing_state.name else error.summary
             )
@@ -159,16 +165,19 @@ class WriteRequest(QueryRequest):
             if not retry and isinstance(error, NoReply):
                 raise self._outcome_unknown_error(error.summary) from error
         elif isinstance(error, NON_RETRYABLE_WRITE_ERRORS):
-            self._retry_state, retry = self._retry_state.next_state(AttemptEvent.ANSWERED), False
+            self._write_outcome_state, retry = (
+                self._write_outcome_state.next_state(WriteAttemptEvent.ANSWERED),
+                False,
+            )
         else:
-            self._retry_state = self._retry_state.next_state(AttemptEvent.REJECTED)
+            self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.REJECTED)
             retry = self._is_transient_error(error)
-            if isinstance(error, KeyForgotten) and self._retry_state is WriteAttemptState.NOT_APPLIED:
+            if isinstance(error, KeyForgotten) and self._write_outcome_state is WriteAttemptState.NOT_APPLIED:
                 # No attempt has run, so the primary needs to search for the key only from this bookmark on.
                 retry = True
                 if isinstance(outcome, Failure):
                     self._query = msgspec.structs.replace(self._query, since=outcome.bookmark)
-            if not retry and self._retry_state is WriteAttemptState.IN_DOUBT:
+            if not retry and self._write_outcome_state is WriteAttemptState.IN_DOUBT:
                 raise self._outcome_unknown_error(self._in_doubt_reason) from error
 
         if retry:
@@ -178,26 +187,26 @@ class WriteRequest(QueryRequest):
             return outcome
         raise error
 
-    def _timeout_error(self) -> Error:
-        if not self._retry_state.is_outcome_unknown:
-            return super()._timeout_error()
-        error = self._outcome_unknown_error(f"{self._in_doubt_reason}. {CHECK_RAYLITE_STATUS_ADVICE}")
+    def _no_time_to_retry_error(self) -> Error:
+        if not self._write_outcome_state.is_outcome_unknown:
+            return super()._no_time_to_retry_error()
+        error = self._outcome_unknown_error(f"{self._in_doubt_reason}. {DATABASE_UNAVAILABLE_ADVICE}")
         error.__cause__ = self._last_error
         return error
 
     def _deadline_exceeded_error(self) -> Error:
         if not self._actor_of_pending_attempt:
-            return self._timeout_error()
+            return self._no_time_to_retry_error()
         return self._outcome_unknown_error(
             f"{self._actor_of_pending_attempt} did not respond within "
-            f"{self._query.seconds:g} s. {CHECK_RAYLITE_STATUS_ADVICE}"
+            f"{self._query.seconds:g} s. {DATABASE_UNAVAILABLE_ADVICE}"
         )
 
-    def _shutdown_error(self) -> Error:
+    def _client_shutdown_error(self) -> Error:
         return (
-            self._outcome_unknown_error(SHUTDOWN_REASON)
-            if self._retry_state.is_outcome_unknown
-            else self._unreachable_error(SHUTDOWN_REASON)
+            self._outcome_unknown_error(CLIENT_SHUTDOWN_MESSAGE)
+            if self._write_outcome_state.is_outcome_unknown
+            else self._unreachable_error(CLIENT_SHUTDOWN_MESSAGE)
         )
 
     def _outcome_unknown_error(self, reason: str) -> OutcomeUnknown:

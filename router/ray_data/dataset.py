@@ -24,7 +24,7 @@ from raylite.router.ray_data.partitions import (
     read_partition,
 )
 
-_ARROW_TYPES: Final[dict[ColumnKind, Any]] = {
+_ARROW_TYPE_BY_COLUMN_KIND: Final[dict[ColumnKind, Any]] = {
     ColumnKind.NULL: pa.null(),
     ColumnKind.INTEGER: pa.int64(),
     ColumnKind.REAL: pa.float64(),
@@ -57,10 +57,10 @@ class ReadPlanDatasource(Datasource):
 
     def _build_read_task(self, part: PartitionQuery) -> ReadTask:
         metadata = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
-        return ReadTask(partial(_read_partition_as_tables, self._plan, part), metadata)
+        return ReadTask(partial(_read_partition_as_arrow_tables, self._plan, part), metadata)
 
 
-def dataset_from_plan(plan: PartitionedReadPlan, options: dict[str, Any]) -> ray.data.Dataset:
+def dataset_from_read_plan(plan: PartitionedReadPlan, options: dict[str, Any]) -> ray.data.Dataset:
     """Return a Ray Dataset that reads the partitions of a `PartitionedReadPlan`.
 
     `options` are passed to `ray.data.read_datasource`.
@@ -76,11 +76,13 @@ def rows_to_arrow_table(
 ) -> pa.Table:
     """Convert rows to an Arrow table with the types of `columns`, or with inferred types if that is None."""
     found = list(zip(*rows, strict=True)) or [()] * len(names)
-    types = [None] * len(names) if columns is None else [_ARROW_TYPES[one.kind] for one in columns]
+    types = (
+        [None] * len(names) if columns is None else [_ARROW_TYPE_BY_COLUMN_KIND[one.kind] for one in columns]
+    )
     arrays = [pa.array(values, kind) for values, kind in zip(found, types, strict=True)]
     return pa.Table.from_arrays(arrays, [str(one) for one in names])
 
 
-def _read_partition_as_tables(plan: PartitionedReadPlan, part: PartitionQuery) -> Iterable[pa.Table]:
+def _read_partition_as_arrow_tables(plan: PartitionedReadPlan, part: PartitionQuery) -> Iterable[pa.Table]:
     names, *rows = read_partition(plan, part, api.connect(plan.database, region=part.region or None))
     return [rows_to_arrow_table(plan.columns, names, rows)]

@@ -11,7 +11,7 @@ from ray.data.block import Block, BlockAccessor
 from ray.data.datasource import Datasink, WriteResult
 
 from raylite.router.client import api
-from raylite.router.features.files.tables.arrow_batches import ArrowSource
+from raylite.router.features.files.tables.arrow_batches import ArrowToSqliteConverter
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.ray_data.staging import StagedRowsReceipt, StagingTable
 
@@ -32,8 +32,8 @@ class StagingSink(Datasink[str]):
 
     def write(self, blocks: Iterable[Block], ctx: Any) -> str:
         """Store a task's blocks in the staging table. Return the receipt as JSON, because Ray puts it in a column."""
-        source = ArrowSource(self._staging_table.target_table, self._staging_table.options)
-        batches = (batch for block in blocks for batch in _block_to_batches(source, block))
+        source = ArrowToSqliteConverter(self._staging_table.target_table, self._staging_table.options)
+        batches = (batch for block in blocks for batch in _ray_block_to_column_batches(source, block))
         receipt = self._staging_table.stage_batches(api.connect(self._database), batches)
         receipt.user_notes.update(source.user_notes)
         return msgspec.json.encode(receipt).decode()
@@ -45,8 +45,8 @@ class StagingSink(Datasink[str]):
         ]
 
 
-def _block_to_batches(source: ArrowSource, block: Block) -> Iterator[ColumnBatch]:
+def _ray_block_to_column_batches(source: ArrowToSqliteConverter, block: Block) -> Iterator[ColumnBatch]:
     if isinstance(block, pd.DataFrame):  # Ray's conversion to Arrow would change values of mixed types
         return source.batches_from_pandas(block.reset_index(drop=True))
     table = BlockAccessor.for_block(block).to_arrow()
-    return source.batches_from_stream(table.schema, [table], None)
+    return source.batches_from_arrow_stream(table.schema, [table], None)

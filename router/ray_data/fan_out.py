@@ -15,13 +15,13 @@ from raylite.policies.query import Mode, Query, Rows, Statement, Value
 from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.router.admin.matching import (
     count_matching_databases,
-    iterate_blocking,
-    map_databases,
+    iterate_async_generator_blocking,
+    map_databases_concurrently,
     matching_databases,
     with_retries,
 )
 from raylite.router.client import api
-from raylite.router.execution.results import unwrap_reply
+from raylite.router.execution.results import response_or_raise
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.ray_data.schema import FanOutSummary, check_distinct_column_names
 
@@ -80,7 +80,7 @@ async def split_into_name_ranges(pattern: str, parallelism: int) -> list[Databas
     tasks = max(1, min(parallelism, total // MIN_DATABASES_PER_TASK))
     found: set[str] = set()
     for index in range(1, tasks):
-        page = await api.database_page(pattern, "", 1, total * index // tasks - 1)
+        page = await api.fetch_database_list_page(pattern, "", 1, total * index // tasks - 1)
         found.update(entry.name for entry in page.entries)
     bounds = sorted(found)
     return [
@@ -98,8 +98,10 @@ def query_databases_in_name_range(
     summary, pieces, size = FanOutSummary(), list[msgspec.Raw](), 0
     entries = matching_databases(fan_out.database_name_pattern, names.start_exclusive, names.end_inclusive)
     with closing(
-        iterate_blocking(
-            map_databases(entries, partial(_query_database, fan_out), CONCURRENT_QUERIES_PER_TASK)
+        iterate_async_generator_blocking(
+            map_databases_concurrently(
+                entries, partial(_query_database, fan_out), CONCURRENT_QUERIES_PER_TASK
+            )
         )
     ) as results:
         for database, result in results:
@@ -130,11 +132,11 @@ async def _query_database(fan_out: FanOutQuery, entry: DatabaseEntry) -> tuple[s
     query = Query(
         entry.database_id, Mode.RUN, (fan_out.statement,), "", fan_out.seconds, primary=True, only_reads=True
     )
-    session = (await api.open_catalogue_entry(entry)).with_session(ALWAYS_PRIMARY).asker
+    session = (await api.open_database_from_entry(entry)).with_session(ALWAYS_PRIMARY).asker
     assert isinstance(session, SessionAsker)
 
     async def attempt() -> Rows:
-        rows = unwrap_reply(await session.router.run_query(query)).answer.results[0]
+        rows = response_or_raise(await session.router.run_query(query)).answer.results[0]
         check_distinct_column_names(rows.columns)
         return rows
 

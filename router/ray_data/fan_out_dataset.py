@@ -64,12 +64,12 @@ def execute(
         source, override_num_blocks=len(ranges), **options
     ).materialize()
     summary = FanOutSummary()
-    for row in _map_blocks(chunks, _select_summary_column, options).iter_rows():
+    for row in _map_arrow_blocks(chunks, _select_fan_out_summary_column, options).iter_rows():
         summary.merge(msgspec.msgpack.decode(row["summary"], type=FanOutSummary))
     return chunks, summary
 
 
-def to_typed_dataset(
+def result_chunks_to_row_dataset(
     chunks: ray.data.Dataset, columns: tuple[Column, ...], rows: int, options: dict[str, Any]
 ) -> ray.data.Dataset:
     """Convert a dataset of encoded result chunks to a dataset of rows with the given columns and types."""
@@ -78,7 +78,7 @@ def to_typed_dataset(
             rows_to_arrow_table(columns, [one.name for one in columns], [])
         )
         return empty
-    return _map_blocks(chunks, partial(chunks_to_tables, columns), options)
+    return _map_arrow_blocks(chunks, partial(result_chunks_to_arrow_tables, columns), options)
 
 
 def read_result_chunks(fan_out: FanOutQuery, names: DatabaseNameRange) -> Iterator[pa.Table]:
@@ -88,7 +88,7 @@ def read_result_chunks(fan_out: FanOutQuery, names: DatabaseNameRange) -> Iterat
         yield pa.Table.from_arrays(arrays, ["summary", "pieces"])
 
 
-def chunks_to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[pa.Table]:
+def result_chunks_to_arrow_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[pa.Table]:
     """Decode each result chunk to an Arrow table.
 
     A column that a database did not return is NULL in that database's rows.
@@ -105,11 +105,11 @@ def chunks_to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[
             yield rows_to_arrow_table(columns, [one.name for one in columns], rows)
 
 
-def _select_summary_column(chunks: pa.Table) -> pa.Table:
+def _select_fan_out_summary_column(chunks: pa.Table) -> pa.Table:
     return chunks.select(["summary"])
 
 
-def _map_blocks(chunks: ray.data.Dataset, convert: Any, options: dict[str, Any]) -> ray.data.Dataset:
+def _map_arrow_blocks(chunks: ray.data.Dataset, convert: Any, options: dict[str, Any]) -> ray.data.Dataset:
     mapped: ray.data.Dataset = chunks.map_batches(
         convert, batch_size=None, batch_format="pyarrow", num_cpus=options.get("num_cpus")
     )

@@ -21,11 +21,11 @@ from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.client.sync import Database, Past, Session
 
 Number = int | float
-_COLUMNS_PER_SUMMARY_QUERY = 400
+_COLUMNS_PER_TYPE_AND_RANGE_QUERY = 400
 """The number of columns that one statement summarizes, because a SQLite result has at most 2,000 columns."""
 _HAS_REAL_FLAG, _HAS_LARGE_INTEGER_FLAG = 1, 2
 """Flags for a column that has REAL values, and for one with integers too large to convert to REAL exactly."""
-_CAST_ADVICE = "Use CAST in the query to give the column a single type."
+_MIXED_COLUMN_TYPES_ADVICE = "Use CAST in the query to give the column a single type."
 
 
 class ColumnKind(enum.StrEnum):
@@ -90,18 +90,18 @@ def plan_partitioned_read(
     """
     if not 1 <= count <= limits.BATCH_STATEMENTS:
         raise ParameterError(f"parallelism must be between 1 and {limits.BATCH_STATEMENTS:,}, not {count}")
-    bookmark, given = _newest_bookmark(database), tuple(params)
+    bookmark, given = _fetch_primary_bookmark(database), tuple(params)
     inner = f"SELECT * FROM (\n{sql.rstrip().rstrip(';')}\n)"
     if count == 1:
         return PartitionedReadPlan(
             database.name, bookmark, (PartitionQuery(inner, given, regions[0] if regions else ""),)
         )
     # The primary uploads this state to cold storage, where the replicas find it.
-    columns = _describe_columns(database.at(bookmark), inner, given)
+    columns = _query_column_types_and_ranges(database.at(bookmark), inner, given)
     parts = [
         PartitionQuery(f"{inner} {condition}".rstrip(), (*given, *bounds), regions[index % len(regions)])
         for index, (condition, bounds) in enumerate(
-            partition_conditions(_partition_column(columns, column), count)
+            partition_where_clauses(_choose_partition_column(columns, column), count)
         )
     ]
     return PartitionedReadPlan(database.name, bookmark, tuple(parts), columns)
@@ -117,27 +117,28 @@ def read_partition(plan: PartitionedReadPlan, part: PartitionQuery, database: Da
     return source.prepare(part.sql).bind(*part.params).raw(column_names=True)
 
 
-def _newest_bookmark(database: Database) -> str:
+def _fetch_primary_bookmark(database: Database) -> str:
     session = database.with_session("first-primary")
     session.prepare("SELECT 1").run()
     return session.bookmark
 
 
-def _describe_columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column, ...]:
+def _query_column_types_and_ranges(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column, ...]:
     """Return the columns of a query's result, with their types and their minimum and maximum values."""
     names = [str(one) for one in source.prepare(f"{inner} LIMIT 0").bind(*params).raw(column_names=True)[0]]
     found: list[Column] = []
-    for start in range(0, len(names), _COLUMNS_PER_SUMMARY_QUERY):
-        some = names[start : start + _COLUMNS_PER_SUMMARY_QUERY]
-        facts = InternalSqlText(f"SELECT {', '.join(map(_column_summary_sql, some))} FROM ({inner})")
+    for start in range(0, len(names), _COLUMNS_PER_TYPE_AND_RANGE_QUERY):
+        some = names[start : start + _COLUMNS_PER_TYPE_AND_RANGE_QUERY]
+        facts = InternalSqlText(f"SELECT {', '.join(map(_column_type_and_range_sql, some))} FROM ({inner})")
         row = source.prepare(facts).bind(*params).raw()[0]
         found += [
-            _column_from_summary(name, row[5 * index : 5 * index + 5]) for index, name in enumerate(some)
+            _column_from_type_and_range(name, row[5 * index : 5 * index + 5])
+            for index, name in enumerate(some)
         ]
     return tuple(found)
 
 
-def _column_summary_sql(name: str) -> str:
+def _column_type_and_range_sql(name: str) -> str:
     """Return five SQL aggregates that summarize one column's types and numeric range.
 
     They are the type of its minimum, the type of its maximum, a bit mask of `_HAS_REAL_FLAG` and
@@ -150,7 +151,7 @@ def _column_summary_sql(name: str) -> str:
     return f"typeof(min({it})), typeof(max({it})), {kinds}, min({number}), max({number})"
 
 
-def _column_from_summary(name: str, facts: Sequence[Value]) -> Column:
+def _column_from_type_and_range(name: str, facts: Sequence[Value]) -> Column:
     kinds = {str(facts[0]), str(facts[1])}
     low, high = facts[3], facts[4]
     if kinds <= {ColumnKind.INTEGER, ColumnKind.REAL}:
@@ -159,17 +160,18 @@ def _column_from_summary(name: str, facts: Sequence[Value]) -> Column:
         if facts[2] == _HAS_REAL_FLAG + _HAS_LARGE_INTEGER_FLAG:
             raise ParameterError(
                 f"column {name!r} mixes REAL values with integers that are too large to convert to REAL exactly",
-                _CAST_ADVICE,
+                _MIXED_COLUMN_TYPES_ADVICE,
             )
         return Column(name, ColumnKind.REAL if facts[2] == _HAS_REAL_FLAG else ColumnKind.INTEGER, low, high)
     if len(kinds) == 1:
         return Column(name, ColumnKind(kinds.pop()))
     raise ParameterError(
-        f"column {name!r} has values of several types ({' and '.join(sorted(kinds))})", _CAST_ADVICE
+        f"column {name!r} has values of several types ({' and '.join(sorted(kinds))})",
+        _MIXED_COLUMN_TYPES_ADVICE,
     )
 
 
-def _partition_column(columns: Sequence[Column], name: str) -> Column:
+def _choose_partition_column(columns: Sequence[Column], name: str) -> Column:
     """Return the named column, or else the first numeric one.
 
     Raise `ParameterError` if there is none to partition by.
@@ -193,7 +195,7 @@ def _partition_column(columns: Sequence[Column], name: str) -> Column:
     return min(found, key=lambda one: one.min_value is None)
 
 
-def partition_conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
+def partition_where_clauses(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
     """Return the WHERE conditions, with their parameters, that split a result into at most `count` partitions.
 
     Each row meets exactly one of the conditions.

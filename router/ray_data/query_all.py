@@ -89,7 +89,7 @@ def query_all(
     fan_out = FanOutQuery(
         pattern, statement, resolve_timeout_seconds(timeout, config.query_seconds, config), skip_failed
     )
-    if api.is_local():
+    if api.uses_in_process_system():
         raise NotAllowed(
             "calling `raylite.query_all` with `raylite.local()`",
             "Ray tasks cannot reach a local system. Use `raylite.init()` instead.",
@@ -100,7 +100,9 @@ def query_all(
 
     chunks, summary = fan_out_dataset.execute(fan_out, ranges, options)
     _raise_or_warn_about_failures(summary.errors(), skip=skip_failed and bool(summary.columns))
-    return fan_out_dataset.to_typed_dataset(chunks, summary.schema(database_column), summary.rows, options)
+    return fan_out_dataset.result_chunks_to_row_dataset(
+        chunks, summary.schema(database_column), summary.rows, options
+    )
 
 
 class _SkippedDatabases(RuntimeWarning):

@@ -57,12 +57,12 @@ def read_sql(
         print(orders.sum("qty"))
         ```
     """
-    from raylite.router.ray_data.dataset import dataset_from_plan  # noqa: PLC0415 - Ray Data takes a second, and is an extra
+    from raylite.router.ray_data.dataset import dataset_from_read_plan  # noqa: PLC0415 - Ray Data takes a second, and is an extra
 
     handle = database if isinstance(database, Database) else api.connect(database)
     if not regions and parallelism > 1:
         info = handle.info()
         regions = info.replicas or (info.region,)
-    return dataset_from_plan(
+    return dataset_from_read_plan(
         plan_partitioned_read(handle, sql, to_sqlite_values(params), parallelism, column, regions), options
     )

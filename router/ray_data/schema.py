@@ -11,15 +11,15 @@ from raylite.policies.errors import Error, ParameterError, decode, encode
 from raylite.policies.query import Value
 from raylite.router.ray_data.partitions import Column, ColumnKind
 
-_KIND_BY_PYTHON_TYPE: Final = {
+_COLUMN_KIND_BY_PYTHON_TYPE: Final = {
     int: ColumnKind.INTEGER,
     float: ColumnKind.REAL,
     str: ColumnKind.TEXT,
     bytes: ColumnKind.BLOB,
 }
-_MAX_EXACT_INTEGER: Final = 1 << 53
+_MAX_INTEGER_EXACT_IN_FLOAT64: Final = 1 << 53
 """Every integer up to this magnitude converts to a REAL exactly."""
-_CAST_ADVICE: Final = "Use CAST in the query to give the column a single type."
+_MIXED_COLUMN_TYPES_ADVICE: Final = "Use CAST in the query to give the column a single type."
 
 
 class ColumnTypes(msgspec.Struct):
@@ -50,10 +50,12 @@ class FanOutSummary(msgspec.Struct):
             column = self.columns.setdefault(name, ColumnTypes())
             values = [row[index] for row in rows]
             types = set(map(type, values))
-            for python_type, kind in _KIND_BY_PYTHON_TYPE.items():
+            for python_type, kind in _COLUMN_KIND_BY_PYTHON_TYPE.items():
                 if python_type in types:
                     column.example_database_by_kind.setdefault(kind, database)
-            if int in types and any(isinstance(one, int) and abs(one) > _MAX_EXACT_INTEGER for one in values):
+            if int in types and any(
+                isinstance(one, int) and abs(one) > _MAX_INTEGER_EXACT_IN_FLOAT64 for one in values
+            ):
                 column.database_with_large_integer = database
 
     def add_failure(self, database: str, error: Error) -> None:
@@ -104,12 +106,14 @@ def _common_column_kind(name: str, column: ColumnTypes) -> ColumnKind:
         found = ", ".join(
             f"{kind} in {database!r}" for kind, database in sorted(column.example_database_by_kind.items())
         )
-        raise ParameterError(f"column {name!r} has values of several types ({found})", _CAST_ADVICE)
+        raise ParameterError(
+            f"column {name!r} has values of several types ({found})", _MIXED_COLUMN_TYPES_ADVICE
+        )
     if column.database_with_large_integer:
         raise ParameterError(
             f"column {name!r} mixes REAL values (in "
             f"{column.example_database_by_kind[ColumnKind.REAL]!r}) with integers "
             f"that are too large to convert to REAL exactly (in {column.database_with_large_integer!r})",
-            _CAST_ADVICE,
+            _MIXED_COLUMN_TYPES_ADVICE,
         )
     return ColumnKind.REAL

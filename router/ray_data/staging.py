@@ -37,9 +37,9 @@ from raylite.router.features.files.tables.target import DESCRIBE_COLUMNS_SQL, Ta
 ResultT = TypeVar("ResultT")
 
 _RETRY_BACKOFF: Final = Backoff(0.1, 2.0)
-_RANDOM_ID_BYTES: Final = 12
-_STAGING_TABLE_GLOB: Final = STAGING_TABLE_PREFIX + "[0-9a-f]" * (2 * _RANDOM_ID_BYTES)
-_STAGING_TABLES_SQL: Final = (
+_TABLE_AND_ATTEMPT_ID_BYTES: Final = 12
+_STAGING_TABLE_GLOB: Final = STAGING_TABLE_PREFIX + "[0-9a-f]" * (2 * _TABLE_AND_ATTEMPT_ID_BYTES)
+_LIST_STAGING_TABLES_SQL: Final = (
     f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{_STAGING_TABLE_GLOB}'"
 )
 
@@ -63,7 +63,7 @@ class StagingTable:
     def __init__(self, database: Database, table: str, options: TableLoadOptions | None = None) -> None:
         """Create the staging table, and drop those that other drivers have abandoned."""
         check_table_name(table)
-        self.name = STAGING_TABLE_PREFIX + machine.token_hex(_RANDOM_ID_BYTES)
+        self.name = STAGING_TABLE_PREFIX + machine.token_hex(_TABLE_AND_ATTEMPT_ID_BYTES)
         self.target_table = TargetTable(
             table, _call_with_retries(database.prepare(InternalSqlText(DESCRIBE_COLUMNS_SQL)).bind(table).raw)
         )
@@ -79,7 +79,7 @@ class StagingTable:
         After `drop`, this fails and stores nothing.
         """
         attempt, encoder, chunks = (
-            machine.token_hex(_RANDOM_ID_BYTES),
+            machine.token_hex(_TABLE_AND_ATTEMPT_ID_BYTES),
             RowEncoder(self.target_table, self.options),
             0,
         )
@@ -103,7 +103,7 @@ class StagingTable:
         for receipt in [
             one for one in chosen if one.rows
         ] or chosen:  # the types of an empty block are arbitrary
-            encoder.declare_columns(receipt.value_kinds_by_column)
+            encoder.register_source_columns(receipt.value_kinds_by_column)
         columns = encoder.column_types()
         staged = StagedChunks(self.name, {one.attempt_id: one.chunk_count for one in chosen})
         load = TableLoad(self.target_table.table_name, columns, staged)
@@ -125,7 +125,7 @@ class StagingTable:
 
 
 def _drop_abandoned_staging_tables(database: Database) -> None:
-    for (name,) in _call_with_retries(database.prepare(InternalSqlText(_STAGING_TABLES_SQL)).raw):
+    for (name,) in _call_with_retries(database.prepare(InternalSqlText(_LIST_STAGING_TABLES_SQL)).raw):
         is_idle = database.prepare(f"SELECT max(written_at) < unixepoch() - ? FROM {name!s}")
         with contextlib.suppress(Error):  # its own driver, or another driver, may have dropped it just now
             if is_idle.bind(limits.STAGED_ROWS_EXPIRY_SECONDS).raw() == [[1]]:
@@ -152,7 +152,7 @@ def _call_with_retries(call: Callable[[], ResultT], timeout_seconds: float = mat
         except Error as error:
             first_failure = first_failure if failures else machine.boottime()
             unknown = error if isinstance(error, OutcomeUnknown) else unknown
-            has_time = machine.boottime() - first_failure < limits.DATASET_WRITE_RETRY_SECONDS
+            has_time = machine.boottime() - first_failure < limits.RAY_DATA_WRITE_RETRY_SECONDS
             timed_out = isinstance(error, Interrupted) and machine.boottime() - began >= timeout_seconds
             if timed_out or not (has_time and isinstance(error, Unavailable | OutcomeUnknown)):
                 # A statement fails only if it ran, and so only if no earlier call was applied.

@@ -57,7 +57,7 @@ def write_dataset(
         assert raylite.write_dataset(ray.data.range(1000), "shop", "numbers").rows == 1000
         ```
     """
-    if api.is_local():  # a task would find no system in its Ray cluster, and would start one
+    if api.uses_in_process_system():  # a task would find no system in its Ray cluster, and would start one
         raise NotAllowed(
             "`write_dataset` with `raylite.local()`",
             "Ray tasks cannot reach a local system. Omit `raylite.local()`, or use `Database.load`.",

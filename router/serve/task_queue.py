@@ -28,13 +28,13 @@ from raylite.router.client.sync import Database
 _LOGGER: Final = logging.getLogger("ray.serve")
 _POLL_INTERVAL_RANGE_SECONDS: Final = (0.05, 0.5)
 """The shortest and the longest interval between polls for a task. The interval grows while the queue is empty."""
-_LEASE_SECONDS: Final = 30.0
+_TASK_LEASE_SECONDS: Final = 30.0
 """How long a worker's claim on a task lasts unless the worker renews it."""
-_MAX_BACKOFF_SECONDS: Final = 60.0
+_MAX_TASK_RETRY_DELAY_SECONDS: Final = 60.0
 """The maximum delay before a failed task is retried."""
 _FINISHED_TASK_RETENTION_SECONDS: Final = 24 * 3600.0
 """How long the result of a finished task is kept."""
-_CLEANUP_INTERVAL_SECONDS: Final = 600.0
+_TASK_PURGE_INTERVAL_SECONDS: Final = 600.0
 """The interval between deletions of expired results."""
 _SCHEMA_SQL: Final = """
 CREATE TABLE IF NOT EXISTS serve_tasks (
@@ -257,11 +257,11 @@ class TaskQueue(TaskProcessorAdapter):
         poll_session, pause, cleaned_at = (
             self._database.with_session(),
             _POLL_INTERVAL_RANGE_SECONDS[0],
-            -_CLEANUP_INTERVAL_SECONDS,
+            -_TASK_PURGE_INTERVAL_SECONDS,
         )
         while not stopping.wait(pause):
             try:
-                if time.monotonic() - cleaned_at > _CLEANUP_INTERVAL_SECONDS:
+                if time.monotonic() - cleaned_at > _TASK_PURGE_INTERVAL_SECONDS:
                     cleaned_at = time.monotonic()
                     self._delete_expired_tasks()
                 # Poll the nearest replica, so that idle workers put no load on the primary.
@@ -289,11 +289,11 @@ class TaskQueue(TaskProcessorAdapter):
         try:
             task = (
                 self._database.prepare(InternalSqlText(take))
-                .bind(_LEASE_SECONDS, mine, self._config.queue_name)
+                .bind(_TASK_LEASE_SECONDS, mine, self._config.queue_name)
                 .first()
             )
         except (OutcomeUnknown, OutcomeNotKept):
-            task = self._resolve_in_doubt_claim(mine)
+            task = self._find_task_after_lost_claim_reply(mine)
         if task is None:
             return False
         if int(str(task["attempts"])) > self._max_attempts:
@@ -318,7 +318,7 @@ class TaskQueue(TaskProcessorAdapter):
             ended.set()
         return True
 
-    def _resolve_in_doubt_claim(self, mine: str) -> dict[str, Any] | None:
+    def _find_task_after_lost_claim_reply(self, mine: str) -> dict[str, Any] | None:
         """Return the task, if any, that this worker claimed with a write whose response was lost.
 
         Without this check, the claimed task would not run until its lease expires.
@@ -330,17 +330,17 @@ class TaskQueue(TaskProcessorAdapter):
         of = (self._config.queue_name, mine)
         while not self._stop_event.wait(_POLL_INTERVAL_RANGE_SECONDS[1]):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
-                self._database.prepare(find).bind(_LEASE_SECONDS, *of).run()
+                self._database.prepare(find).bind(_TASK_LEASE_SECONDS, *of).run()
                 return self._database.prepare(InternalSqlText(tell)).bind(*of).first()
         return None
 
     def _renew_lease(self, task: dict[str, Any], ended: threading.Event) -> None:
         """Renew the task's lease until the attempt ends, so that no other worker claims the task."""
-        pause = _LEASE_SECONDS / 3
+        pause = _TASK_LEASE_SECONDS / 3
         while not ended.wait(pause):
             try:
-                self._record_attempt(task, "STARTED", None, _LEASE_SECONDS)
-                pause = _LEASE_SECONDS / 3
+                self._store_task_attempt_status(task, "STARTED", None, _TASK_LEASE_SECONDS)
+                pause = _TASK_LEASE_SECONDS / 3
             except Error:
                 pause = _POLL_INTERVAL_RANGE_SECONDS[1]
                 _LOGGER.exception(
@@ -354,7 +354,7 @@ class TaskQueue(TaskProcessorAdapter):
         """
         while True:
             try:
-                self._record_attempt(task, "SUCCESS", result)
+                self._store_task_attempt_status(task, "SUCCESS", result)
             except Invalid as error:  # the result is too large
                 self._record_failure(task, error)
             except Error:
@@ -371,16 +371,16 @@ class TaskQueue(TaskProcessorAdapter):
         text = "".join(traceback.format_exception_only(error)).strip()  # works even if `str(error)` raises
         is_unknown, config = task["name"] not in self._handlers, self._config
         if not is_unknown and task["attempts"] < self._max_attempts:
-            seconds = min(2.0 ** (task["attempts"] - 1), _MAX_BACKOFF_SECONDS)
-            self._record_attempt(task, "RETRY", json.dumps(text), seconds)
+            seconds = min(2.0 ** (task["attempts"] - 1), _MAX_TASK_RETRY_DELAY_SECONDS)
+            self._store_task_attempt_status(task, "RETRY", json.dumps(text), seconds)
             return
         queue = config.unprocessable_task_queue_name if is_unknown else config.failed_task_queue_name
         try:
-            self._record_attempt(task, "FAILURE", json.dumps(text), queue=queue or "")
+            self._store_task_attempt_status(task, "FAILURE", json.dumps(text), queue=queue or "")
         except Invalid:  # the task for the other queue, which includes the error, is too large
-            self._record_attempt(task, "FAILURE", json.dumps(text))
+            self._store_task_attempt_status(task, "FAILURE", json.dumps(text))
 
-    def _record_attempt(
+    def _store_task_attempt_status(
         self, task: dict[str, Any], status: str, result: str | None, seconds: float = 0.0, queue: str = ""
     ) -> None:
         """Store the status of one attempt to run a task, unless another attempt has begun or succeeded.

@@ -10,7 +10,7 @@ from typing import cast
 
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.ports.rpc import is_actor_not_running_error, route_calls_through_host
-from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
+from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, NotAllowed, Unreachable
@@ -20,12 +20,12 @@ from raylite.policies.system import Settings
 from raylite.router import backends
 from raylite.router.query.ports import Route
 from raylite.router.transport.connections import ConnectionPool
-from raylite.router.transport.local_replicas import LocalReplicas
+from raylite.router.transport.local_replicas import LocalReplicaReaders
 from raylite.router.transport.replica_requests import ReplicaStartRequester
 from raylite.router.transport.route_cache import RouteCache
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
-FORKED_ERROR_ARGS = (
+USED_AFTER_FORK_ERROR_ARGS = (
     "using raylite in a child process forked from an already connected process",
     'Connect only after the fork, or use a Ray task or the "spawn" start method of multiprocessing.',
 )
@@ -59,11 +59,11 @@ class ClientTransport:
         self._route_cache = RouteCache(routing, region, settings.regions)
         self._routing_table, self._replica_start_requester = routing, ReplicaStartRequester(peers.call)
         self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trips)
-        self._local_replicas = LocalReplicas(settings, routing, region, peers.call)
+        self._local_replica_readers = LocalReplicaReaders(settings, routing, region, peers.call)
         self.replica_file = (
-            self._local_replicas.get
+            self._local_replica_readers.get
         )  # bound here, which saves a call in every in-process read
-        self._cancel_tasks: set[asyncio.Task[None]] = set()
+        self._query_cancellation_tasks: set[asyncio.Task[None]] = set()
         self._owner_pid = os.getpid()
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
@@ -82,11 +82,11 @@ class ClientTransport:
     def cancel(self, actors: Sequence[str], number: int) -> None:
         """Cancel a query in the background. An actor that misses the message stops at the timeout."""
         for actor in actors:
-            task = asyncio.create_task(self._cancel(actor, number))
-            self._cancel_tasks.add(task)
-            task.add_done_callback(self._cancel_tasks.discard)
+            task = asyncio.create_task(self._cancel_query_on_actor(actor, number))
+            self._query_cancellation_tasks.add(task)
+            task.add_done_callback(self._query_cancellation_tasks.discard)
 
-    async def _cancel(self, actor: str, number: int) -> None:
+    async def _cancel_query_on_actor(self, actor: str, number: int) -> None:
         with contextlib.suppress(Error):
             await self._actor_client.call(
                 actor, "cancel", number, seconds=limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
@@ -123,7 +123,7 @@ class ClientTransport:
             NotAllowed: This process was forked, or this transport is closed.
         """
         if os.getpid() != self._owner_pid:
-            raise NotAllowed(*(FORKED_ERROR_ARGS if self._owner_pid else CLOSED_HANDLE_ERROR_ARGS))
+            raise NotAllowed(*(USED_AFTER_FORK_ERROR_ARGS if self._owner_pid else CLOSED_HANDLE_ERROR_ARGS))
         return self._route_cache.ranked_routes.get(name) or self._route_cache.rank_and_cache_route(name)
 
     async def get_route(self, name: str) -> Route:
@@ -138,9 +138,9 @@ class ClientTransport:
         """Wait at most `seconds` for a new route of a database that did not respond on the route `failed`."""
         await self._routing_table.wait_for_route_change(name, seconds, had_route=failed is not None)
 
-    def on_database_responded(self, name: str) -> None:
+    def on_database_reachable_again(self, name: str) -> None:
         """Record that a database has responded to a query after earlier attempts failed."""
-        self._routing_table.on_database_responded(name)
+        self._routing_table.on_database_reachable_again(name)
 
     def request_on_demand_replica(self, name: str, route: Route) -> None:
         """Ask the registry, in the background, to start the on-demand replica that the route calls for."""
@@ -150,7 +150,7 @@ class ClientTransport:
         """Tell the registry that the database's primary is not responding. Never raises."""
         await self._routing_table.report_unresponsive_primary(name)
 
-    async def _send_as_ray_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
+    async def _send_as_ray_call(self, actor: str, payload: WireMessage, seconds: float) -> WireMessage | None:
         """Send a request as a Ray method call instead of over a direct connection.
 
         The call goes to the primary or replica, or to the host actor that runs it. Raise the same errors
@@ -158,19 +158,19 @@ class ClientTransport:
         """
         if not (host := self._actor_client.host_of(actor)):
             return await backends.ray_backend().send_as_ray_call(actor, payload, seconds)
-        call = route_calls_through_host(self._actor_client.call_actor_process, host)
+        call = route_calls_through_host(self._actor_client.call_top_level_actor, host)
         try:
-            encoded: bytes = await call(actor, "ask", encode_payload(payload), seconds=seconds)
+            encoded: bytes = await call(actor, "ask", encode_wire_message(payload), seconds=seconds)
         except Unreachable as error:
             if is_actor_not_running_error(error):
                 raise
             raise NoReply(actor, error.reason) from error
-        return decode_payload(encoded) if encoded else None
+        return decode_wire_message(encoded) if encoded else None
 
     async def close(self) -> None:
         """Refuse new queries, deliver pending cancellations, and close all connections."""
         self._owner_pid = 0
-        await asyncio.gather(*self._cancel_tasks)
+        await asyncio.gather(*self._query_cancellation_tasks)
         await self._replica_start_requester.close()
         await self._connection_pool.close()
-        await self._local_replicas.close()
+        await self._local_replica_readers.close()

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from typing import Final
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection, ReplyCallback
 from raylite.policies import limits
 from raylite.policies.query import Mode, Query
@@ -17,7 +17,7 @@ MAX_OPEN_CHANNELS: Final = 1024
 
 Each costs a few KB on both sides, and a round trip to reopen.
 """
-_EVICTION_CANDIDATE_COUNT: Final = 8
+_MAX_CHANNELS_CHECKED_FOR_EVICTION: Final = 8
 """Number of least recently used channels that are considered for closing whenever one opens."""
 
 
@@ -29,16 +29,16 @@ class HostedActorConnection(Connection):
 
     _last_query_time_by_transaction: dict[bytes, float] | None = None
     """When each open transaction sent its latest query."""
-    _last_transfer_at: float | None = None
+    _last_non_query_request_at: float | None = None
     _has_sent_request = False
 
     def send_with_callback(
-        self, message: Payload, on_reply: ReplyCallback | asyncio.Future[Payload | None]
+        self, message: WireMessage, on_reply: ReplyCallback | asyncio.Future[WireMessage | None]
     ) -> None:
         """Send a request, and record whether it opens or ends a transaction or belongs to a transfer."""
         self._has_sent_request = True
         if not isinstance(message, Query):
-            self._last_transfer_at = boottime()
+            self._last_non_query_request_at = boottime()
         elif message.transaction:
             self._last_query_time_by_transaction = self._last_query_time_by_transaction or {}
             if message.mode in (Mode.COMMIT, Mode.ROLLBACK):
@@ -58,8 +58,8 @@ class HostedActorConnection(Connection):
             self.pending_request_count > 0
             or (not self._has_sent_request and now < opened_at + limits.CONNECT_TIMEOUT_SECONDS)
             or (
-                self._last_transfer_at is not None
-                and now < self._last_transfer_at + limits.TRANSFER_IDLE_SECONDS
+                self._last_non_query_request_at is not None
+                and now < self._last_non_query_request_at + limits.TRANSFER_IDLE_SECONDS
             )
             # A transaction that got no COMMIT or ROLLBACK has ended at its time limit.
             or any(
@@ -94,7 +94,7 @@ class ChannelCache:
         self._open_channels[actor] = connection, boottime()
         self._open_channels.move_to_end(actor)
         connection.on_closed(lambda _: self._on_channel_closed(actor, connection))
-        for _ in range(_EVICTION_CANDIDATE_COUNT):
+        for _ in range(_MAX_CHANNELS_CHECKED_FOR_EVICTION):
             if len(self._open_channels) <= MAX_OPEN_CHANNELS:
                 break
             name, (oldest, opened_at) = next(iter(self._open_channels.items()))

@@ -15,7 +15,12 @@ from raylite.actors.stream.connection import Connection, WriteBatcher
 from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.handshake import Endpoint, Identity, tls_from_environment
 from raylite.actors.stream.multiplexed_socket import MultiplexedSocket
-from raylite.actors.stream.server import connect, reject_request, report_crash, simulated_region_delay
+from raylite.actors.stream.server import (
+    connect,
+    reject_all_requests,
+    report_crash_to_event_loop,
+    simulated_region_delay,
+)
 from raylite.actors.stream.socket_pool import MultiplexedSocketPool
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
@@ -42,11 +47,13 @@ class ConnectionPool:
         self._simulated_region_delay = simulated_region_delay(settings)
         self._tls = tls_from_environment(os.environ)
         self._dial_tasks: dict[str, asyncio.Task[Connection]] = {}
-        self._open_connections: dict[str, Connection] = {}
+        self._dedicated_actor_connections: dict[str, Connection] = {}
         self._ping_tasks: set[asyncio.Task[None]] = set()
         self._blocking_connections: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
-        self._client_side_actor = LocalActor(self._client_identity, reject_request, report_crash)
-        self._channels = ChannelCache(settings.config.transaction_seconds)
+        self._client_as_local_actor = LocalActor(
+            self._client_identity, reject_all_requests, report_crash_to_event_loop
+        )
+        self._multiplexed_channel_cache = ChannelCache(settings.config.transaction_seconds)
 
     @cached_property
     def _host_actor_socket_pool(self) -> MultiplexedSocketPool:
@@ -61,7 +68,7 @@ class ConnectionPool:
 
     def get_if_open(self, actor: str) -> Connection | None:
         """Return the connection to the actor if one is open."""
-        return self._open_connections.get(actor) or self._channels.get(actor)
+        return self._dedicated_actor_connections.get(actor) or self._multiplexed_channel_cache.get(actor)
 
     async def acquire(self, actor: str, seconds: float) -> Connection:
         """Return the connection to the actor, and dial if necessary. Raise `Unreachable` after `seconds`."""
@@ -96,29 +103,35 @@ class ConnectionPool:
 
     async def _dial(self, actor: str) -> Connection:
         if host := self._actor_client.host_of(actor):
-            return await self._open_channel(actor, await self._host_actor_socket_pool.socket_to_process(host))
+            return await self._open_channel_on_shared_socket(
+                actor, await self._host_actor_socket_pool.socket_to_process(host)
+            )
         endpoint = await self._actor_client.endpoint(actor)
         if endpoint.host_actor:
-            return await self._open_channel(
+            return await self._open_channel_on_shared_socket(
                 actor, await self._host_actor_socket_pool.socket_to_endpoint(endpoint)
             )
-        return await self._connect(actor, endpoint)
+        return await self._connect_to_dedicated_actor(actor, endpoint)
 
-    async def _open_channel(self, actor: str, shared_socket: MultiplexedSocket) -> Connection:
+    async def _open_channel_on_shared_socket(
+        self, actor: str, shared_socket: MultiplexedSocket
+    ) -> Connection:
         # After a refusal the caller refreshes its route, and with it the host. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
-        connection = await shared_socket.open_channel(actor, self._client_side_actor, HostedActorConnection)
-        self._channels.add(actor, connection)
+        connection = await shared_socket.open_channel(
+            actor, self._client_as_local_actor, HostedActorConnection
+        )
+        self._multiplexed_channel_cache.add(actor, connection)
         return connection
 
-    async def _connect(self, actor: str, endpoint: Endpoint) -> Connection:
+    async def _connect_to_dedicated_actor(self, actor: str, endpoint: Endpoint) -> Connection:
         connection = await connect(
             self._client_identity,
             endpoint,
-            reject_request,
+            reject_all_requests,
             tls=self._tls,
             distance=self._simulated_region_delay,
-            connections=self._client_side_actor.connections,
+            connections=self._client_as_local_actor.connections,
         )
         try:
             first_ms = 1000 * await connection.ping(limits.CONNECT_TIMEOUT_SECONDS)
@@ -127,7 +140,10 @@ class ConnectionPool:
             raise Unreachable(
                 actor, "the actor accepted the connection but did not respond to a ping"
             ) from error
-        self._blocking_connections[actor], self._open_connections[actor] = (endpoint, deque()), connection
+        self._blocking_connections[actor], self._dedicated_actor_connections[actor] = (
+            (endpoint, deque()),
+            connection,
+        )
         connection.on_closed(lambda _: self._on_connection_closed(actor, connection))
         self._round_trip_samples.discard_round_trips(actor)
         self._round_trip_samples.record_round_trip(actor, first_ms)
@@ -139,8 +155,8 @@ class ConnectionPool:
         return connection
 
     def _on_connection_closed(self, actor: str, connection: Connection) -> None:
-        if self._open_connections.get(actor) is connection:
-            del self._open_connections[actor]
+        if self._dedicated_actor_connections.get(actor) is connection:
+            del self._dedicated_actor_connections[actor]
             _close_idle_connections(self._blocking_connections.pop(actor)[1])
 
     def send_read_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
@@ -180,7 +196,7 @@ class ConnectionPool:
             dial.cancel()
         await asyncio.gather(*dials, return_exceptions=True)
         await self._host_actor_socket_pool.stop()
-        await self._client_side_actor.connections.stop()
+        await self._client_as_local_actor.connections.stop()
         for _, idle in self._blocking_connections.values():
             _close_idle_connections(idle)
 

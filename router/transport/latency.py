@@ -17,9 +17,9 @@ PING_INTERVAL_BACKOFF = Backoff(0.1, limits.PEER_UNRESPONSIVE_SECONDS)
 
 They start short, because a sample taken during startup is often too high.
 """
-MAX_MEASURED_ACTORS: Final = 1024
+MAX_ACTORS_WITH_ROUND_TRIP_SAMPLES: Final = 1024
 """Maximum number of actors whose round trips are kept. For a hosted primary or replica, its host is measured."""
-_PROCESS_STALL_THRESHOLD_SECONDS: Final = 0.5
+_CLIENT_STALL_THRESHOLD_SECONDS: Final = 0.5
 """How late a ping's timeout must fire to show that this process was stalled, rather than the actor."""
 
 
@@ -49,24 +49,24 @@ class RoundTripSamples:
     """The latest round-trip times to each actor. `on_change` is called after every change."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
-        self._on_change = on_change
+        self._on_samples_changed = on_change
         self._samples_ms: dict[str, tuple[float, ...]] = {}
 
     def record_round_trip(self, actor: str, round_trip_ms: float) -> None:
-        """Add a round-trip time for an actor. Only the latest `ROUND_TRIP_SAMPLES` times are kept."""
+        """Add a round-trip time for an actor. Only the latest `ROUND_TRIP_SAMPLES_PER_PEER` times are kept."""
         # Replace the window instead of changing it: other threads read it without a lock.
         samples = (*self._samples_ms.get(actor, ()), round_trip_ms)
-        self._samples_ms[actor] = samples[-limits.ROUND_TRIP_SAMPLES :]
-        if len(self._samples_ms) > MAX_MEASURED_ACTORS:
+        self._samples_ms[actor] = samples[-limits.ROUND_TRIP_SAMPLES_PER_PEER :]
+        if len(self._samples_ms) > MAX_ACTORS_WITH_ROUND_TRIP_SAMPLES:
             del self._samples_ms[next(iter(self._samples_ms))]
-        self._on_change()
+        self._on_samples_changed()
 
     def discard_round_trips(self, actor: str) -> None:
         """Discard the round-trip times that were recorded for an actor."""
         if self._samples_ms.pop(actor, None) is not None:
-            self._on_change()
+            self._on_samples_changed()
 
-    def shortest_ms(self) -> dict[str, float]:
+    def shortest_ms_by_actor(self) -> dict[str, float]:
         """Return each actor's shortest recent round trip. Any thread may call this."""
         return {actor: min(samples) for actor, samples in self._samples_ms.copy().items()}
 
@@ -83,7 +83,7 @@ async def ping_until_closed(connection: PingableConnection, measured: Callable[[
     )
     while connection.is_open:
         await asyncio.sleep(next(pauses))
-        late = loop.time() + limits.PRIMARY_UNRESPONSIVE_SECONDS + _PROCESS_STALL_THRESHOLD_SECONDS
+        late = loop.time() + limits.PRIMARY_UNRESPONSIVE_SECONDS + _CLIENT_STALL_THRESHOLD_SECONDS
         try:
             measured(1000 * await connection.ping(limits.PRIMARY_UNRESPONSIVE_SECONDS))
         except Error:  # includes `Overloaded`: requests pile up on a silent peer

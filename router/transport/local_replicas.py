@@ -9,8 +9,8 @@ from typing import Final
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.paths import node_data_directory
-from raylite.actors.ports.client import ReplicaReader
-from raylite.actors.ports.rpc import ActorCall
+from raylite.actors.ports.client import ReplicaFileReader
+from raylite.actors.ports.rpc import ActorMethodCaller
 from raylite.policies import limits
 from raylite.policies.catalogue import ActorPlacement
 from raylite.policies.lru import SqlCache
@@ -20,15 +20,15 @@ from raylite.router.query.ports import Route
 from raylite.router.transport.read_reports import InProcessReadReporter
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
-_LOOKUP_CACHE_SIZE: Final = 1024
+_MAX_CACHED_REPLICA_LOOKUPS: Final = 1024
 """The maximum number of databases for which the lookup of a replica on this node is cached.
 
-`close_dead_replicas` closes evicted files.
+`close_files_of_stopped_replicas` closes evicted files.
 """
 
 
 @dataclass(slots=True)
-class _ReplicaLookup:
+class _CachedReplicaLookup:
     """The cached result of looking for a database's replica on this node.
 
     Attributes:
@@ -37,26 +37,28 @@ class _ReplicaLookup:
     """
 
     actor: str
-    reader: ReplicaReader | None
+    reader: ReplicaFileReader | None
     not_found_cached_until: float
     last_read_sent_to_actor_at: float
 
 
-class LocalReplicas:
+class LocalReplicaReaders:
     """A cache of the replica files on this node that the client has open for in-process reads.
 
     Its keys are database ids, because a deleted database's name can be reused.
     """
 
     def __init__(
-        self, settings: Settings, routing: RoutingTableWatcher, region: str, call: ActorCall
+        self, settings: Settings, routing: RoutingTableWatcher, region: str, call: ActorMethodCaller
     ) -> None:
         self._settings, self._routing_table, self._region = settings, routing, region
-        self._lookup_cache: SqlCache[_ReplicaLookup] = SqlCache(_LOOKUP_CACHE_SIZE)
-        self._keep_awake_interval_seconds = settings.hibernate_seconds / 4 or math.inf
-        self._read_reporter = InProcessReadReporter(call)
+        self._replica_lookups_by_database_id: SqlCache[_CachedReplicaLookup] = SqlCache(
+            _MAX_CACHED_REPLICA_LOOKUPS
+        )
+        self._idle_timer_reset_interval_seconds = settings.hibernate_seconds / 4 or math.inf
+        self._read_count_reporter = InProcessReadReporter(call)
 
-    def get(self, route: Route) -> ReplicaReader | None:
+    def get(self, route: Route) -> ReplicaFileReader | None:
         """Return a reader for the file of the route's nearest replica, or None if it cannot be read locally.
 
         A miss is cached for `IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS`.
@@ -64,20 +66,23 @@ class LocalReplicas:
         Reading the file does not reset the database's idle timer. To prevent hibernation, this periodically
         returns None, which sends one read to the actor.
         """
-        if route.is_nearest_actor_in_shared_host:
+        if route.nearest_actor_shares_process:
             return None
         actor, now, cached = (
             route.actors_nearest_first[0],
             boottime(),
-            self._lookup_cache.get(route.database_id),
+            self._replica_lookups_by_database_id.get(route.database_id),
         )
-        if cached is not None and now - cached.last_read_sent_to_actor_at > self._keep_awake_interval_seconds:
+        if (
+            cached is not None
+            and now - cached.last_read_sent_to_actor_at > self._idle_timer_reset_interval_seconds
+        ):
             cached.last_read_sent_to_actor_at = now
             return None
         if cached is not None and cached.actor == actor:
             if cached.reader is not None and cached.reader.is_alive:
-                if cached.reader not in self._read_reporter.tracked_readers:
-                    self._read_reporter.track_reader(cached.reader, actor, route.database_id)
+                if cached.reader not in self._read_count_reporter.tracked_replica_readers:
+                    self._read_count_reporter.track_replica_reader(cached.reader, actor, route.database_id)
                 return cached.reader
             if now < cached.not_found_cached_until:
                 return None
@@ -85,15 +90,17 @@ class LocalReplicas:
             self._open_replica_if_local(route.database_id, actor),
             cached.last_read_sent_to_actor_at if cached else now,
         )
-        self._lookup_cache.put(
+        self._replica_lookups_by_database_id.put(
             route.database_id,
-            _ReplicaLookup(actor, reader, now + limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS, called_at),
+            _CachedReplicaLookup(
+                actor, reader, now + limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS, called_at
+            ),
         )
         if reader is not None:
-            self._read_reporter.track_reader(reader, actor, route.database_id)
+            self._read_count_reporter.track_replica_reader(reader, actor, route.database_id)
         return reader
 
-    def _open_replica_if_local(self, database_id: str, actor: str) -> ReplicaReader | None:
+    def _open_replica_if_local(self, database_id: str, actor: str) -> ReplicaFileReader | None:
         """Open the replica if it is in this region and its directory is on this node."""
         settings, entry = self._settings, self._routing_table.cached_route(database_id)
         if entry is None or ActorPlacement(actor, self._region) not in entry.replicas:
@@ -105,8 +112,8 @@ class LocalReplicas:
 
     async def close(self) -> None:
         """Send the final counts of in-process reads to the replicas, and close all replica files."""
-        await self._read_reporter.close()
+        await self._read_count_reporter.close()
         with contextlib.suppress(KeyError):
             while True:
-                if (reader := self._lookup_cache.popitem()[1].reader) is not None:
+                if (reader := self._replica_lookups_by_database_id.popitem()[1].reader) is not None:
                     reader.close()

@@ -7,13 +7,13 @@ from typing import Final
 from raylite.policies.catalogue import ActorPlacement
 from raylite.policies.lru import SqlCache
 
-MAX_LOOKUP_BURST: Final = 8
+MAX_REGISTRY_LOOKUP_BURST: Final = 8
 """The capacity of the token bucket that limits the registry lookups caused by one failing host or actor."""
-LOOKUPS_PER_SECOND: Final = 2.0
+REGISTRY_LOOKUPS_PER_SECOND: Final = 2.0
 """The refill rate of the token bucket that limits the registry lookups for one host or actor."""
-MIN_REPORT_INTERVAL_SECONDS: Final = 2.0
+UNRESPONSIVE_REPORT_INTERVAL_SECONDS: Final = 2.0
 """The minimum interval between two reports to the registry that the same host or actor is unresponsive."""
-_MAX_TRACKED_PROCESSES: Final = 1024
+_MAX_TRACKED_PRIMARY_PROCESSES: Final = 1024
 
 
 class RegistryLookupBudget:
@@ -25,8 +25,8 @@ class RegistryLookupBudget:
     """
 
     def __init__(self) -> None:
-        self._token_bucket_full_at_by_process: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
-        self._unresponsive_reported_at: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
+        self._token_bucket_full_at_by_process: SqlCache[float] = SqlCache(_MAX_TRACKED_PRIMARY_PROCESSES)
+        self._reported_unresponsive_at_by_process: SqlCache[float] = SqlCache(_MAX_TRACKED_PRIMARY_PROCESSES)
 
     def try_take_token(self, primary: ActorPlacement, now: float) -> bool:
         """Take a token for one registry lookup from the bucket of the primary's process.
@@ -34,8 +34,11 @@ class RegistryLookupBudget:
         Return False if it is empty.
         """
         process = primary.host or primary.actor
-        full_at = max(now, self._token_bucket_full_at_by_process.get(process, now)) + 1 / LOOKUPS_PER_SECOND
-        if full_at - now > MAX_LOOKUP_BURST / LOOKUPS_PER_SECOND:
+        full_at = (
+            max(now, self._token_bucket_full_at_by_process.get(process, now))
+            + 1 / REGISTRY_LOOKUPS_PER_SECOND
+        )
+        if full_at - now > MAX_REGISTRY_LOOKUP_BURST / REGISTRY_LOOKUPS_PER_SECOND:
             return False
         self._token_bucket_full_at_by_process.put(process, full_at)
         return True
@@ -43,18 +46,19 @@ class RegistryLookupBudget:
     def refund_token(self, primary: ActorPlacement) -> None:
         """Put a lookup's token back into the bucket, because the database responded after that lookup."""
         if (process := primary.host or primary.actor) in self._token_bucket_full_at_by_process:
-            self._token_bucket_full_at_by_process[process] -= 1 / LOOKUPS_PER_SECOND
+            self._token_bucket_full_at_by_process[process] -= 1 / REGISTRY_LOOKUPS_PER_SECOND
 
-    def try_claim_unresponsive_report(self, primary: ActorPlacement, now: float) -> bool:
+    def admit_unresponsive_primary_report(self, primary: ActorPlacement, now: float) -> bool:
         """Return whether the primary may be reported as unresponsive now, and if so, record the time.
 
         Reports are rate-limited per process, so one report covers all databases of a host actor.
         """
         process = primary.host or primary.actor
         if (
-            now - self._unresponsive_reported_at.get(process, -MIN_REPORT_INTERVAL_SECONDS)
-            < MIN_REPORT_INTERVAL_SECONDS
+            now
+            - self._reported_unresponsive_at_by_process.get(process, -UNRESPONSIVE_REPORT_INTERVAL_SECONDS)
+            < UNRESPONSIVE_REPORT_INTERVAL_SECONDS
         ):
             return False
-        self._unresponsive_reported_at.put(process, now)
+        self._reported_unresponsive_at_by_process.put(process, now)
         return True

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from raylite.actors.ports.client import ReplicaReader
-from raylite.actors.ports.rpc import ActorCall
+from raylite.actors.ports.client import ReplicaFileReader
+from raylite.actors.ports.rpc import ActorMethodCaller
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.read_counts import MIN_REPORT_INTERVAL_SECONDS
@@ -19,29 +19,35 @@ class InProcessReadReporter:
     A failed report is not retried, so reads can go uncounted but are never counted twice.
 
     Attributes:
-        tracked_readers: The files that are being read, each with its replica and database id.
+        tracked_replica_readers: The files that are being read, each with its replica and database id.
     """
 
-    def __init__(self, call: ActorCall) -> None:
+    def __init__(self, call: ActorMethodCaller) -> None:
         self._call_actor, self._loop = call, asyncio.get_running_loop()
-        self.tracked_readers: dict[ReplicaReader, tuple[str, str]] = {}
-        self._tasks: dict[ReplicaReader, asyncio.Task[None]] = {}
+        self.tracked_replica_readers: dict[ReplicaFileReader, tuple[str, str]] = {}
+        self._report_tasks_by_reader: dict[ReplicaFileReader, asyncio.Task[None]] = {}
         self._closing_event = asyncio.Event()
 
-    def track_reader(self, reader: ReplicaReader, actor: str, database_id: str) -> None:
+    def track_replica_reader(self, reader: ReplicaFileReader, actor: str, database_id: str) -> None:
         """Start reporting the read counts of a replica file periodically, until the file is no longer read.
 
         Any thread may call this.
         """
-        self.tracked_readers[reader] = actor, database_id
+        self.tracked_replica_readers[reader] = actor, database_id
         with contextlib.suppress(RuntimeError):  # the event loop has closed
             self._loop.call_soon_threadsafe(self._start_report_task, reader)
 
-    def _start_report_task(self, reader: ReplicaReader) -> None:
-        if reader in self.tracked_readers and reader not in self._tasks and not self._closing_event.is_set():
-            self._tasks[reader] = self._loop.create_task(self._report_until_idle(reader))
+    def _start_report_task(self, reader: ReplicaFileReader) -> None:
+        if (
+            reader in self.tracked_replica_readers
+            and reader not in self._report_tasks_by_reader
+            and not self._closing_event.is_set()
+        ):
+            self._report_tasks_by_reader[reader] = self._loop.create_task(
+                self._report_read_counts_until_idle(reader)
+            )
 
-    async def _report_until_idle(self, reader: ReplicaReader) -> None:
+    async def _report_read_counts_until_idle(self, reader: ReplicaFileReader) -> None:
         try:
             while not self._closing_event.is_set():
                 with contextlib.suppress(TimeoutError):
@@ -50,11 +56,14 @@ class InProcessReadReporter:
                 if not await self._send_read_counts(reader):
                     return
         finally:
-            del self._tasks[reader], self.tracked_readers[reader]
+            del self._report_tasks_by_reader[reader], self.tracked_replica_readers[reader]
 
-    async def _send_read_counts(self, reader: ReplicaReader) -> bool:
+    async def _send_read_counts(self, reader: ReplicaFileReader) -> bool:
         """Send a file's read counts to its replica. Return whether there were any reads."""
-        (actor, database_id), counts = self.tracked_readers[reader], reader.read_statistics.take_counts()
+        (actor, database_id), counts = (
+            self.tracked_replica_readers[reader],
+            reader.unreported_read_counter.take_unreported_read_counts(),
+        )
         if counts.queries:
             with contextlib.suppress(Error):
                 await self._call_actor(
@@ -65,5 +74,5 @@ class InProcessReadReporter:
     async def close(self) -> None:
         """Send the remaining read counts, so that the replicas' statistics include short-lived programs too."""
         self._closing_event.set()
-        last = [self._send_read_counts(reader) for reader in [*self.tracked_readers]]
-        await asyncio.gather(*last, *self._tasks.values(), return_exceptions=True)
+        last = [self._send_read_counts(reader) for reader in [*self.tracked_replica_readers]]
+        await asyncio.gather(*last, *self._report_tasks_by_reader.values(), return_exceptions=True)

@@ -8,21 +8,21 @@ import math
 from typing import Final
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.rpc import ActorCall
+from raylite.actors.ports.rpc import ActorMethodCaller
 from raylite.policies.catalogue import RouteEntry
 from raylite.policies.errors import Error
 from raylite.policies.lru import SqlCache
 from raylite.policies.regions import Regions
-from raylite.policies.routes import MAX_ROUTES_PER_CLIENT, replicas_and_primary
+from raylite.policies.routes import MAX_CACHED_ROUTES_PER_CLIENT, replicas_and_primary
 from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router.query.ports import Route
 
-MAX_REQUESTS_IN_FLIGHT: Final = 16
+MAX_REPLICA_STARTS_IN_FLIGHT: Final = 16
 """The maximum number of concurrent requests to start on-demand replicas.
 
 The next session read repeats a request that was dropped.
 """
-REQUEST_RETRY_INTERVAL_SECONDS: Final = 5.0
+REPLICA_START_RETRY_SECONDS: Final = 5.0
 """Time after which a replica that has not appeared is requested again."""
 
 
@@ -50,13 +50,13 @@ def on_demand_replica_region(entry: RouteEntry, region: str, regions: Regions) -
 class ReplicaStartRequester:
     """Asks the registry to start on-demand replicas, in the background so that no query waits.
 
-    Each replica is requested at most once in `REQUEST_RETRY_INTERVAL_SECONDS`.
+    Each replica is requested at most once in `REPLICA_START_RETRY_SECONDS`.
     """
 
-    def __init__(self, call: ActorCall) -> None:
+    def __init__(self, call: ActorMethodCaller) -> None:
         self._call_actor, self._loop = call, asyncio.get_running_loop()
-        self._next_request_at_by_replica: SqlCache[float] = SqlCache(MAX_ROUTES_PER_CLIENT)
-        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._next_request_at_by_replica: SqlCache[float] = SqlCache(MAX_CACHED_ROUTES_PER_CLIENT)
+        self._request_tasks_by_replica: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
 
     def request(self, name: str, route: Route) -> None:
@@ -67,28 +67,32 @@ class ReplicaStartRequester:
         key = f"{route.database_id}:{route.on_demand_replica_region}"
         if (
             boottime() >= self._next_request_at_by_replica.get(key, 0.0)
-            and len(self._tasks) < MAX_REQUESTS_IN_FLIGHT
+            and len(self._request_tasks_by_replica) < MAX_REPLICA_STARTS_IN_FLIGHT
         ):
-            self._next_request_at_by_replica.put(key, boottime() + REQUEST_RETRY_INTERVAL_SECONDS)
+            self._next_request_at_by_replica.put(key, boottime() + REPLICA_START_RETRY_SECONDS)
             with contextlib.suppress(RuntimeError):  # the event loop has closed
                 self._loop.call_soon_threadsafe(
                     self._start_request_task, key, name, route.on_demand_replica_region
                 )
 
     def _start_request_task(self, key: str, name: str, region: str) -> None:
-        if len(self._tasks) >= MAX_REQUESTS_IN_FLIGHT:
+        if len(self._request_tasks_by_replica) >= MAX_REPLICA_STARTS_IN_FLIGHT:
             self._next_request_at_by_replica.pop(key, None)
-        elif key not in self._tasks and not self._is_closed:
-            self._tasks[key] = self._loop.create_task(self._send(name, region))
-            self._tasks[key].add_done_callback(lambda _: self._tasks.pop(key))
+        elif key not in self._request_tasks_by_replica and not self._is_closed:
+            self._request_tasks_by_replica[key] = self._loop.create_task(
+                self._ask_registry_to_start_replica(name, region)
+            )
+            self._request_tasks_by_replica[key].add_done_callback(
+                lambda _: self._request_tasks_by_replica.pop(key)
+            )
 
-    async def _send(self, name: str, region: str) -> None:
+    async def _ask_registry_to_start_replica(self, name: str, region: str) -> None:
         with contextlib.suppress(Error):
             await self._call_actor(REGISTRY_ACTOR_NAME, "open_replica", name, region)
 
     async def close(self) -> None:
         """Cancel the requests in flight."""
         self._is_closed = True
-        for task in self._tasks.values():
+        for task in self._request_tasks_by_replica.values():
             task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await asyncio.gather(*self._request_tasks_by_replica.values(), return_exceptions=True)

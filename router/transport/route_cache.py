@@ -9,7 +9,7 @@ import msgspec
 from raylite.policies.catalogue import ActorPlacement, RouteEntry
 from raylite.policies.freshness import ActorHealth
 from raylite.policies.regions import Regions
-from raylite.policies.routes import assumed_health, replicas_and_primary
+from raylite.policies.routes import actor_health_until_first_report, replicas_and_primary
 from raylite.policies.routing import Candidate
 from raylite.router.query.ports import Route
 from raylite.router.transport.latency import RoundTripSamples
@@ -28,7 +28,7 @@ class RouteCache:
     """
 
     def __init__(self, routing: RoutingTableWatcher, region: str, regions: Regions) -> None:
-        self._routing_table, self._client_region, self._regions = routing, region, regions
+        self._routing_table, self._client_region, self._region_distances = routing, region, regions
         self.ranked_routes: dict[str, Route] = {}
         self._invalidation_count = 0
         self._cached_round_trips_ms: list[Mapping[str, float]] = []
@@ -42,11 +42,11 @@ class RouteCache:
         call this.
         """
         changes, record = self._invalidation_count, self._routing_table.route_records_by_name.get(name)
-        if record is None or record.has_route_conflict or (entry := record.route) is None:
+        if record is None or record.routing_actor_contradicts_registry or (entry := record.route) is None:
             return None
         record.is_recently_used = True
         ranked = self.ranked_routes
-        route = ranked[name] = self._build_ranked_route(entry, record.health)
+        route = ranked[name] = self._build_ranked_route(entry, record.health_by_actor)
         if (
             changes != self._invalidation_count
         ):  # the event loop may have invalidated the route before it was stored
@@ -66,19 +66,21 @@ class RouteCache:
         )
 
     def _build_ranked_route(self, entry: RouteEntry, health: Mapping[str, ActorHealth]) -> Route:
-        routing, shortest_ms = self._routing_table, self._cached_round_trips_ms
-        if not shortest_ms:
-            shortest_ms.append(self.round_trips.shortest_ms())
-        copies = build_routing_candidates(entry, health, shortest_ms[0], routing.unresponsive_hosts)
+        routing, shortest_ms_by_actor = self._routing_table, self._cached_round_trips_ms
+        if not shortest_ms_by_actor:
+            shortest_ms_by_actor.append(self.round_trips.shortest_ms_by_actor())
+        copies = build_routing_candidates(entry, health, shortest_ms_by_actor[0], routing.unresponsive_hosts)
         route = Route.from_candidates(
             entry.database_id, entry.primary.actor, copies, routing.policy, self._client_region
         )
         return msgspec.structs.replace(
             route,
-            is_nearest_actor_in_shared_host=any(
+            nearest_actor_shares_process=any(
                 one.host for one in replicas_and_primary(entry) if one.actor == route.actors_nearest_first[0]
             ),
-            on_demand_replica_region=on_demand_replica_region(entry, self._client_region, self._regions),
+            on_demand_replica_region=on_demand_replica_region(
+                entry, self._client_region, self._region_distances
+            ),
         )
 
     def _on_round_trip_change(self) -> None:
@@ -105,7 +107,7 @@ def build_routing_candidates(
     """
 
     def candidate(one: ActorPlacement) -> Candidate:
-        known = health.get(one.actor) or assumed_health(entry, one)
+        known = health.get(one.actor) or actor_health_until_first_report(entry, one)
         measured = round_trips_ms.get(one.host, round_trips_ms.get(one.actor))
         alive = known.alive and one.host not in silent_hosts
         return Candidate(one.actor, one.region, measured, known.lag_ms, alive, one == entry.primary)

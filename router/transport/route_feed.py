@@ -7,15 +7,15 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from raylite.actors.ports.actors import RoutingMethods
-from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
+from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.routes import RouteChanges
 from raylite.policies.system import ROUTING_ACTOR_NAME
 
-SUBSCRIBE_DELAY_SECONDS: Final = 0.05
+SUBSCRIPTION_BATCH_DELAY_SECONDS: Final = 0.05
 """The delay before subscribing to new databases, so that it does not compete with a database's first query."""
-POLL_PAUSE_SECONDS: Final = 0.02
+PAUSE_BETWEEN_POLLS_SECONDS: Final = 0.02
 """Pause between polls, which lets a burst of changes travel in one response."""
 
 
@@ -29,7 +29,7 @@ class RouteSubscription:
     """
 
     def __init__(
-        self, call: ActorCall, names: Collection[str], apply: Callable[[RouteChanges], None]
+        self, call: ActorMethodCaller, names: Collection[str], apply: Callable[[RouteChanges], None]
     ) -> None:
         self._call_actor, self._database_names, self._on_route_changes = call, names, apply
         self._subscription_id, self._routing_table_version, self._update_sequence_number = "", 0, 0
@@ -70,13 +70,13 @@ class RouteSubscription:
                 self._database_names_changed_event.set()
             self._routing_table_version, self.is_connected = changes.version, True
             self._on_route_changes(changes)
-            await asyncio.sleep(POLL_PAUSE_SECONDS)
+            await asyncio.sleep(PAUSE_BETWEEN_POLLS_SECONDS)
 
     async def send_subscription_updates(self) -> None:
         """Tell the routing actor which databases were added to the subscription or removed. Run until cancelled."""
         while True:
             await self._database_names_changed_event.wait()
-            await asyncio.sleep(SUBSCRIBE_DELAY_SECONDS)
+            await asyncio.sleep(SUBSCRIPTION_BATCH_DELAY_SECONDS)
             self._database_names_changed_event.clear()
             batch, self._unsent_subscription_changes = self._unsent_subscription_changes, {}
             if not batch:

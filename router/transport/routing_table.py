@@ -22,53 +22,53 @@ from raylite.policies import limits
 from raylite.policies.catalogue import ActorPlacement, DatabaseEntry, RouteEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unavailable, Unreachable
 from raylite.policies.freshness import ActorHealth
-from raylite.policies.routes import MAX_ROUTES_PER_CLIENT, RouteChanges, replicas_and_primary
+from raylite.policies.routes import MAX_CACHED_ROUTES_PER_CLIENT, RouteChanges, replicas_and_primary
 from raylite.policies.routing import Nearest, RoutingPolicy
 from raylite.policies.system import Settings
 from raylite.router import backends
 from raylite.router.transport.lookup_budget import RegistryLookupBudget
 from raylite.router.transport.route_feed import RouteSubscription
 
-STALE_ROUTE_CHANGE_WINDOW_SECONDS: Final = 2.0
+PREFER_REGISTRY_ROUTE_SECONDS: Final = 2.0
 """How long after a registry response a different route from the routing actor is suspected of being stale.
 
 This holds even if the routing actor has sent a matching route in between.
 """
 ROUTE_CONFLICT_CHECK_DELAY_SECONDS: Final = 0.25
 """How long to let the routing actor catch up before the registry is asked which of two routes is current."""
-MIN_RECHECK_INTERVAL_SECONDS: Final = 1.0
+MIN_ROUTE_RECHECK_INTERVAL_SECONDS: Final = 1.0
 """The shortest time between two lookups of a database that keeps failing."""
-MAX_LOOKUPS_IN_FLIGHT: Final = 32
+MAX_REGISTRY_LOOKUPS_IN_FLIGHT: Final = 32
 """Maximum number of route lookups (`Registry.wake`) that one client has in flight."""
 
 
 class RouteRecord:
     """A client's routing state for one database.
 
-    Other threads may read `route` and `health`, and set `is_recently_used`.
+    Other threads may read `route` and `health_by_actor`, and set `is_recently_used`.
 
     Attributes:
         route: The route in use, or None if the database must be looked up.
-        health: The health of the route's primary and replicas by actor name. It is replaced, never changed.
+        health_by_actor: The health of the route's primary and replicas by actor name. It is replaced, never changed.
         is_recently_used: Whether the route was ranked or looked up since it last came up for eviction.
-        has_route_conflict: Whether `route` is waiting to be checked with the registry.
+        routing_actor_contradicts_registry: Whether `route` is waiting to be checked with the registry.
         last_route_from_routing_actor: The last route from the routing actor. `routing_actor_update_count` counts these.
         is_confirmed_by_routing_actor: Whether the routing actor has agreed with the registry's last response.
         registry_responded_at: The time of that response.
         registry_lookup_task: The call of `Registry.wake` in flight.
         failed_primary: The primary whose failure caused the last lookup, until the database responds.
-        next_recheck_at: The earliest time for another such lookup.
-        next_immediate_retry_at: The earliest time at which a query whose route was withdrawn skips its backoff again.
+        next_registry_recheck_at: The earliest time for another such lookup.
+        may_skip_backoff_again_at: The earliest time at which a query whose route was withdrawn skips its backoff again.
         route_change_future: Completes at the next change of `route`, or when a lookup succeeds.
     """
 
     route: RouteEntry | None = None
-    health: Mapping[str, ActorHealth] = {}
-    is_recently_used = has_route_conflict = False
+    health_by_actor: Mapping[str, ActorHealth] = {}
+    is_recently_used = routing_actor_contradicts_registry = False
     last_route_from_routing_actor: RouteEntry | None = None
     routing_actor_update_count = 0
     is_confirmed_by_routing_actor = True
-    registry_responded_at = next_recheck_at = next_immediate_retry_at = -math.inf
+    registry_responded_at = next_registry_recheck_at = may_skip_backoff_again_at = -math.inf
     registry_lookup_task: asyncio.Task[RouteEntry] | None = None
     failed_primary: ActorPlacement | None = None
     route_change_future: asyncio.Future[None] | None = None
@@ -77,7 +77,7 @@ class RouteRecord:
 class RoutingTableWatcher:
     """Keeps the routes of a client's most recently used databases up to date.
 
-    It holds at most `MAX_ROUTES_PER_CLIENT` routes, and belongs to one event loop.
+    It holds at most `MAX_CACHED_ROUTES_PER_CLIENT` routes, and belongs to one event loop.
 
     Attributes:
         route_records_by_name: The records by database name. Any thread may look one up.
@@ -93,21 +93,21 @@ class RoutingTableWatcher:
         self.policy: RoutingPolicy = Nearest(settings.regions)
         self.unresponsive_hosts: frozenset[str] = frozenset()
         self.route_change_listeners: list[Callable[[str | None], None]] = []
-        self._pickled_policy = b""
+        self._pickled_routing_policy = b""
         self._records_by_database_id: dict[str, RouteRecord] = {}
         self._recently_used_databases: deque[str] = deque()
         self._eviction_candidates: deque[str] = deque()
-        self._conflict_check_due_by_database: OrderedDict[str, float] = OrderedDict()
+        self._route_conflict_check_due_by_name: OrderedDict[str, float] = OrderedDict()
         self._route_conflict_event = asyncio.Event()
-        self._lookup_budget, self._lookup_semaphore = (
+        self._registry_lookup_budget, self._lookup_semaphore = (
             RegistryLookupBudget(),
-            asyncio.Semaphore(MAX_LOOKUPS_IN_FLIGHT),
+            asyncio.Semaphore(MAX_REGISTRY_LOOKUPS_IN_FLIGHT),
         )
-        self._last_dead_replica_cleanup_at = -math.inf
+        self._dead_replica_files_closed_at = -math.inf
         self._subscription = RouteSubscription(
             peers.call, self.route_records_by_name.keys(), self._apply_route_changes
         )
-        self._tasks: dict[asyncio.Task[Any], None] = {
+        self._background_tasks: dict[asyncio.Task[Any], None] = {
             self._loop.create_task(work): None
             for work in (
                 self._subscription.poll(),
@@ -117,7 +117,7 @@ class RoutingTableWatcher:
         }
 
     @property
-    def is_receiving_changes(self) -> bool:
+    def is_receiving_route_changes(self) -> bool:
         """Whether the last poll of the routing actor succeeded."""
         return self._subscription.is_connected
 
@@ -127,12 +127,12 @@ class RoutingTableWatcher:
         Return None if there is none, or if the registry and the routing actor disagree about it.
         """
         record = self._records_by_database_id.get(name) or self.route_records_by_name.get(name)
-        return None if record is None or record.has_route_conflict else record.route
+        return None if record is None or record.routing_actor_contradicts_registry else record.route
 
     def cache_route_from_registry(self, entry: DatabaseEntry) -> None:
         """Cache the route in a catalog entry from the registry, so that the database's first query needs no lookup."""
         self._apply_registry_route(
-            entry.name, self._get_or_create_record(entry.name), _route_from_catalog_entry(entry)
+            entry.name, self._get_or_create_route_record(entry.name), _route_from_catalog_entry(entry)
         )
 
     async def get_route(self, name: str) -> RouteEntry:
@@ -142,13 +142,13 @@ class RoutingTableWatcher:
             DatabaseNotFound: The database does not exist.
             Unreachable: Neither the registry nor the routing actor gave a route.
         """
-        record = self._get_or_create_record(name)
-        if record.route is not None and not self.is_receiving_changes:  # changes are being missed
-            is_old = self._loop.time() - record.registry_responded_at > MIN_RECHECK_INTERVAL_SECONDS
-            if is_old and (lookup := self._recheck_route(name, record)) is not None:
+        record = self._get_or_create_route_record(name)
+        if record.route is not None and not self.is_receiving_route_changes:  # changes are being missed
+            is_old = self._loop.time() - record.registry_responded_at > MIN_ROUTE_RECHECK_INTERVAL_SECONDS
+            if is_old and (lookup := self._recheck_route_with_registry(name, record)) is not None:
                 await asyncio.wait([lookup], timeout=limits.ROUTE_LOOKUP_TIMEOUT_SECONDS)
         route = record.route or await self._wait_for_initial_route(name, record)
-        self._record_actor_hosts(route)
+        self._remember_host_actors_of_route(route)
         return route
 
     async def wait_for_route_change(self, name: str, seconds: float, *, had_route: bool) -> None:
@@ -156,63 +156,65 @@ class RoutingTableWatcher:
 
         Also look up the route in the registry, if the rate limit for lookups allows it.
         """
-        record, now = self._get_or_create_record(name), self._loop.time()
-        if record.route is None and had_route and now >= record.next_immediate_retry_at:
-            record.next_immediate_retry_at = (
-                now + MIN_RECHECK_INTERVAL_SECONDS
+        record, now = self._get_or_create_route_record(name), self._loop.time()
+        if record.route is None and had_route and now >= record.may_skip_backoff_again_at:
+            record.may_skip_backoff_again_at = (
+                now + MIN_ROUTE_RECHECK_INTERVAL_SECONDS
             )  # the route has just been withdrawn, so `get_route` wakes it
             return
-        self._recheck_route(name, record)
+        self._recheck_route_with_registry(name, record)
         await asyncio.wait([self._next_route_change_future(record)], timeout=seconds)
 
-    def on_database_responded(self, name: str) -> None:
+    def on_database_reachable_again(self, name: str) -> None:
         """Record that a database has responded again, so that its next failure causes a registry lookup at once."""
         record = self.route_records_by_name.get(name)
         if record is not None and record.failed_primary is not None:
-            self._lookup_budget.refund_token(record.failed_primary)
-            record.failed_primary, record.next_recheck_at = None, -math.inf
+            self._registry_lookup_budget.refund_token(record.failed_primary)
+            record.failed_primary, record.next_registry_recheck_at = None, -math.inf
 
     async def report_unresponsive_primary(self, name: str) -> None:
         """Report an unresponsive primary to the registry, unless its process has just been reported. Never raise."""
-        record = self._get_or_create_record(name)
-        if record.route is None or self._lookup_budget.try_claim_unresponsive_report(
+        record = self._get_or_create_route_record(name)
+        if record.route is None or self._registry_lookup_budget.admit_unresponsive_primary_report(
             record.route.primary, self._loop.time()
         ):
-            await asyncio.wait([self._start_or_join_lookup(name, record)])  # the database may be hibernating
+            await asyncio.wait(
+                [self._start_or_join_registry_lookup(name, record)]
+            )  # the database may be hibernating
             await self._actor_client.report_primary_missing(name)
 
     async def close(self) -> None:
         """Stop polling, and cancel all lookups."""
-        for task in self._tasks:
+        for task in self._background_tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self._background_tasks, return_exceptions=True)
 
     # Records
 
-    def _get_or_create_record(self, name: str) -> RouteRecord:
+    def _get_or_create_route_record(self, name: str) -> RouteRecord:
         record = self.route_records_by_name.get(name)
         if record is None:
-            self._evict_record_if_full()
+            self._evict_route_if_cache_full()
             record = self.route_records_by_name[name] = RouteRecord()
             self._recently_used_databases.append(name)
             self._subscription.on_database_added_or_removed(name)
         record.is_recently_used = True
         return record
 
-    def _evict_record_if_full(self) -> None:
+    def _evict_route_if_cache_full(self) -> None:
         """Evict one record if the cache is full, in approximate LRU order.
 
         The names move from a queue of recent ones to a queue of candidates for eviction, each half the cache's size.
         A candidate that is used before it reaches the front of its queue becomes recent again.
         """
         while True:
-            while len(self._recently_used_databases) >= MAX_ROUTES_PER_CLIENT // 2:
+            while len(self._recently_used_databases) >= MAX_CACHED_ROUTES_PER_CLIENT // 2:
                 self._eviction_candidates.append(name := self._recently_used_databases.popleft())
                 self.route_records_by_name[name].is_recently_used = False
                 self._notify_route_change_listeners(
                     name
                 )  # the next query ranks the route again, and so marks it as used
-            if len(self.route_records_by_name) < MAX_ROUTES_PER_CLIENT:
+            if len(self.route_records_by_name) < MAX_CACHED_ROUTES_PER_CLIENT:
                 return
             record = self.route_records_by_name[name := self._eviction_candidates.popleft()]
             if record.is_recently_used:
@@ -220,7 +222,7 @@ class RoutingTableWatcher:
                 continue
             self._set_route(name, record, None)
             del self.route_records_by_name[name]
-            self._conflict_check_due_by_database.pop(name, None)
+            self._route_conflict_check_due_by_name.pop(name, None)
             self._subscription.on_database_added_or_removed(name)
 
     def _set_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
@@ -233,13 +235,13 @@ class RoutingTableWatcher:
             record.route = route
             if route is not None:
                 self._records_by_database_id[route.database_id] = record
-                self._record_actor_hosts(route)
-            _wake_waiters(record)
+                self._remember_host_actors_of_route(route)
+            _wake_route_change_waiters(record)
         self._notify_route_change_listeners(name)
 
-    def _record_actor_hosts(self, route: RouteEntry) -> None:
+    def _remember_host_actors_of_route(self, route: RouteEntry) -> None:
         for copy in replicas_and_primary(route):
-            self._actor_client.remember_host(copy.actor, copy.host)
+            self._actor_client.cache_host_of_actor(copy.actor, copy.host)
 
     def _notify_route_change_listeners(self, name: str | None) -> None:
         for listener in self.route_change_listeners:
@@ -254,7 +256,7 @@ class RoutingTableWatcher:
 
     async def _wait_for_initial_route(self, name: str, record: RouteRecord) -> RouteEntry:
         """Wait for a database's initial route, from the registry or the routing actor, whichever responds first."""
-        lookup = self._start_or_join_lookup(name, record)
+        lookup = self._start_or_join_registry_lookup(name, record)
         while record.route is None and not lookup.done():
             either: list[asyncio.Future[Any]] = [lookup, self._next_route_change_future(record)]
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -268,30 +270,33 @@ class RoutingTableWatcher:
             )
         return record.route or lookup.result()
 
-    def _recheck_route(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry] | None:
+    def _recheck_route_with_registry(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry] | None:
         """Start a registry lookup for a route that may be stale, if the rate limit for lookups allows it."""
         route, now = record.route, self._loop.time()
-        if route is None or record.registry_lookup_task is not None or now < record.next_recheck_at:
+        if route is None or record.registry_lookup_task is not None or now < record.next_registry_recheck_at:
             return None
-        if not self._lookup_budget.try_take_token(route.primary, now):
+        if not self._registry_lookup_budget.try_take_token(route.primary, now):
             return None
-        record.failed_primary, record.next_recheck_at = route.primary, now + MIN_RECHECK_INTERVAL_SECONDS
-        return self._start_or_join_lookup(name, record)
+        record.failed_primary, record.next_registry_recheck_at = (
+            route.primary,
+            now + MIN_ROUTE_RECHECK_INTERVAL_SECONDS,
+        )
+        return self._start_or_join_registry_lookup(name, record)
 
-    def _start_or_join_lookup(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry]:
+    def _start_or_join_registry_lookup(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry]:
         """Return the task that looks up a database's route in the registry, and start it if none is running.
 
         All queries for the database share the task, and it continues if a query stops waiting.
         """
 
         def ended(task: asyncio.Task[RouteEntry]) -> None:
-            del self._tasks[task]
+            del self._background_tasks[task]
             if not task.cancelled():
                 task.exception()  # every waiter may have left
 
         if record.registry_lookup_task is None:
             record.registry_lookup_task = self._loop.create_task(self._wake_database(name, record))
-            self._tasks[record.registry_lookup_task] = None
+            self._background_tasks[record.registry_lookup_task] = None
             record.registry_lookup_task.add_done_callback(ended)
         return record.registry_lookup_task
 
@@ -318,7 +323,7 @@ class RoutingTableWatcher:
         finally:
             record.registry_lookup_task = None
         self._apply_registry_route(name, record, entry.route)
-        _wake_waiters(record)  # a database that has woken in the same place has the same route
+        _wake_route_change_waiters(record)  # a database that has woken in the same place has the same route
         return entry.route
 
     def _apply_registry_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
@@ -332,7 +337,7 @@ class RoutingTableWatcher:
         record.is_confirmed_by_routing_actor = (
             record.routing_actor_update_count > 0 and record.last_route_from_routing_actor == route
         )
-        record.has_route_conflict = False
+        record.routing_actor_contradicts_registry = False
         if (
             record.routing_actor_update_count and not record.is_confirmed_by_routing_actor
         ):  # the response may be the older of the two
@@ -342,8 +347,8 @@ class RoutingTableWatcher:
     # The routing actor
 
     def _apply_route_changes(self, changes: RouteChanges) -> None:
-        if changes.pickled_policy is not None and changes.pickled_policy != self._pickled_policy:
-            self._pickled_policy = changes.pickled_policy
+        if changes.pickled_policy is not None and changes.pickled_policy != self._pickled_routing_policy:
+            self._pickled_routing_policy = changes.pickled_policy
             self.policy = _load_routing_policy(changes.pickled_policy) or Nearest(self._settings.regions)
             self._notify_route_change_listeners(None)
         if changes.unresponsive_hosts != self.unresponsive_hosts:
@@ -354,27 +359,27 @@ class RoutingTableWatcher:
             if (record := self.route_records_by_name.get(name)) is None:
                 continue
             actors = [copy.actor for copy in replicas_and_primary(route)] if route else []
-            record.health = {
+            record.health_by_actor = {
                 actor: changes.health_by_actor[actor] for actor in actors if actor in changes.health_by_actor
             }
             record.last_route_from_routing_actor, record.routing_actor_update_count = (
                 route,
                 record.routing_actor_update_count + 1,
             )
-            record.has_route_conflict = _may_be_stale_route(route, record, now)
-            if record.has_route_conflict:
+            record.routing_actor_contradicts_registry = _may_be_stale_route(route, record, now)
+            if record.routing_actor_contradicts_registry:
                 self._schedule_route_conflict_check(name)
                 self._notify_route_change_listeners(name)
             else:
                 record.is_confirmed_by_routing_actor = True
-                self._conflict_check_due_by_database.pop(name, None)
+                self._route_conflict_check_due_by_name.pop(name, None)
                 self._set_route(name, record, route)
-        if now - self._last_dead_replica_cleanup_at >= limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS:
-            self._last_dead_replica_cleanup_at = now
-            backends.close_dead_replicas()
+        if now - self._dead_replica_files_closed_at >= limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS:
+            self._dead_replica_files_closed_at = now
+            backends.close_files_of_stopped_replicas()
 
     def _schedule_route_conflict_check(self, name: str) -> None:
-        self._conflict_check_due_by_database.setdefault(
+        self._route_conflict_check_due_by_name.setdefault(
             name, self._loop.time() + ROUTE_CONFLICT_CHECK_DELAY_SECONDS
         )
         self._route_conflict_event.set()
@@ -385,14 +390,14 @@ class RoutingTableWatcher:
         Routes are checked one at a time, and no hibernating database is woken.
         """
         while True:
-            if not self._conflict_check_due_by_database:
+            if not self._route_conflict_check_due_by_name:
                 self._route_conflict_event.clear()
                 await self._route_conflict_event.wait()
                 continue
-            name, due = next(iter(self._conflict_check_due_by_database.items()))
+            name, due = next(iter(self._route_conflict_check_due_by_name.items()))
             await asyncio.sleep(due - self._loop.time())
-            if self._conflict_check_due_by_database.get(name) == due:
-                del self._conflict_check_due_by_database[name]
+            if self._route_conflict_check_due_by_name.get(name) == due:
+                del self._route_conflict_check_due_by_name[name]
                 await self._resolve_route_conflict(name, self.route_records_by_name[name])
 
     async def _resolve_route_conflict(self, name: str, record: RouteRecord) -> None:
@@ -402,17 +407,17 @@ class RoutingTableWatcher:
                 entry = await self._actor_client.registry().lookup(name)
                 route = _route_from_catalog_entry(entry) if entry.name == name else None
         except Error:  # keep using the registry's last response
-            record.has_route_conflict = False
+            record.routing_actor_contradicts_registry = False
             if self.route_records_by_name.get(name) is record:
                 self._schedule_route_conflict_check(name)
-            await asyncio.sleep(MIN_RECHECK_INTERVAL_SECONDS)
+            await asyncio.sleep(MIN_ROUTE_RECHECK_INTERVAL_SECONDS)
             return
         if before == (
             record.registry_responded_at,
             record.routing_actor_update_count,
         ):  # otherwise the newer event has decided
             self._apply_registry_route(name, record, route)
-            self._conflict_check_due_by_database.pop(name, None)
+            self._route_conflict_check_due_by_name.pop(name, None)
 
 
 def _may_be_stale_route(published: RouteEntry | None, record: RouteRecord, now: float) -> bool:
@@ -424,14 +429,14 @@ def _may_be_stale_route(published: RouteEntry | None, record: RouteRecord, now: 
         return True
     if published and (published.database_id, published.primary) == (route.database_id, route.primary):
         return False  # a later change of the replicas
-    return now - record.registry_responded_at < STALE_ROUTE_CHANGE_WINDOW_SECONDS
+    return now - record.registry_responded_at < PREFER_REGISTRY_ROUTE_SECONDS
 
 
 def _route_from_catalog_entry(entry: DatabaseEntry) -> RouteEntry | None:
     return None if entry.is_hibernating or entry.members is None else entry.route
 
 
-def _wake_waiters(record: RouteRecord) -> None:
+def _wake_route_change_waiters(record: RouteRecord) -> None:
     if record.route_change_future is not None:
         record.route_change_future.set_result(None)
         record.route_change_future = None

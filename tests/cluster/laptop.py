@@ -39,7 +39,7 @@ def check_node(dashboard):
     hosts = {line.split()[3].rpartition(":")[0] for line in listening}
     assert hosts - {"[::1]", "[::ffff:127.0.0.1]"} == {"127.0.0.1"}, hosts
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    opener.addheaders = [("Authorization", f"Bearer {ray_private.cluster_token()}")]
+    opener.addheaders = [("Authorization", f"Bearer {ray_private.cluster_auth_token()}")]
     for page, expected in (
         ("", b"Ray Dashboard"),
         ("api/v0/actors", b"primary:shop"),

@@ -19,7 +19,7 @@ from tests.small_mount import SmallMount, small_mount
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.actors.follower.ownership import SEGMENT_SUFFIX
+from raylite.actors.follower.ownership import SEGMENT_FILE_SUFFIX
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.errors import StorageFull
 from raylite.policies.status import ActorStatus
@@ -125,7 +125,7 @@ def dead(index: int, folder: Path) -> Generator[None]:
 def flip(folder: Path, text: bytes) -> int:
     """Flips a bit of each place in the journal where this stands; how many there were."""
     count = 0
-    for segment in folder.glob(f"*{SEGMENT_SUFFIX}"):
+    for segment in folder.glob(f"*{SEGMENT_FILE_SUFFIX}"):
         data = segment.read_bytes()
         at = data.find(text)
         with segment.open("r+b") as file:
@@ -138,7 +138,7 @@ def flip(folder: Path, text: bytes) -> int:
 
 
 def has(folder: Path, text: bytes) -> bool:
-    return any(text in segment.read_bytes() for segment in folder.glob(f"*{SEGMENT_SUFFIX}"))
+    return any(text in segment.read_bytes() for segment in folder.glob(f"*{SEGMENT_FILE_SUFFIX}"))
 
 
 def write_marked(database: raylite.Database, text: str, *folders: Path) -> None:

@@ -16,7 +16,7 @@ from tests.cluster.several_nodes import NODES, SeveralNodes
 import raylite
 from raylite.actors.cluster import gateways, nodes, ray_actors, ray_calls, ray_node
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.actors.registry.repair.audit import followers_of
+from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.router.client import api
 from raylite.router.execution.background import background
 from raylite.router.gateway.gateway import Gateway
@@ -94,15 +94,17 @@ def fill_the_node_of_the_registry(cluster: SeveralNodes, load: Load) -> tuple[st
     until(lambda: registry("lookup", f"idle-{name}").is_hibernating)
     until(lambda: f"replica:own-{name}:{NODES[name]}" in actors_on(node))
     there = actors_on(node)
-    assert {"registry", f"primary:own-{name}", registry("lookup", f"guest-{name}").primary_host} <= {*there}
-    assert {*followers_of(registry("lookup", f"idle-{name}").members)} & {*there}
+    assert {"registry", f"primary:own-{name}", registry("lookup", f"guest-{name}").primary_host_actor} <= {
+        *there
+    }
+    assert {*member_follower_names(registry("lookup", f"idle-{name}").members)} & {*there}
     return name, node
 
 
 def kill_and_check(cluster: SeveralNodes, load: Load, name: str, followers: set[str]) -> None:
     for database in load.written:
-        assert not followers & {*followers_of(registry("lookup", database).members)}
-    assert not followers & {*followers_of(nodes.load_registry_start_args().members)}
+        assert not followers & {*member_follower_names(registry("lookup", database).members)}
+    assert not followers & {*member_follower_names(nodes.load_registry_start_args().members)}
     cluster.lose(name)
     before = dict(load.written)
     until(lambda: all(load.written[one] > rows + 20 for one, rows in before.items() if "idle" not in one))

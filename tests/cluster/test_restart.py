@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.cluster.system import ClusterFile, read_cluster_file
-from raylite.router.cli.lifecycle.cluster import descendant_pids, wait_for_exit
+from raylite.router.cli.lifecycle.cluster import descendant_pids, wait_for_processes_to_exit
 
 ROWS = 40
 RECORDS = ("system.json", "registry.json", "followers.json", "cluster.json")
@@ -57,7 +57,7 @@ def kill(pids: list[int]) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    assert wait_for_exit(pids, 20), "killed processes are still there"
+    assert wait_for_processes_to_exit(pids, 20), "killed processes are still there"
 
 
 def users_of(temporary: Path) -> list[int]:

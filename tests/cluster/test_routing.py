@@ -27,7 +27,7 @@ from raylite.policies.routes import RouteChanges
 from raylite.policies.routing import Candidate
 from raylite.policies.system import ROUTING_ACTOR_NAME
 from raylite.router.client import api
-from raylite.router.client.admin import open_handle
+from raylite.router.client.admin import open_database_handle
 from raylite.router.client.runtime import Runtime
 from raylite.router.execution.background import background
 
@@ -50,7 +50,7 @@ def test_without_connections_queries_travel_as_calls_of_ray(database: raylite.Da
     calls = background.run(runtime())
 
     async def connect(region: str) -> raylite.AsyncDatabase:
-        return open_handle(calls, await ray_calls.call("registry", "lookup", database.name), region)
+        return open_database_handle(calls, await ray_calls.call("registry", "lookup", database.name), region)
 
     async def refused() -> None:
         here = await connect("weur")

@@ -20,7 +20,7 @@ from raylite.actors.core.chunk import (
     encode_members,
 )
 from raylite.actors.core.chunk import parse_chunk_metadata as described
-from raylite.actors.core.idempotency import IdempotencyKeys, encode_keyed_outcomes
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_records
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -37,7 +37,7 @@ from raylite.actors.follower.checkpoint import Checkpoint, CheckpointEntry, Repl
 from raylite.actors.follower.checkpoint import decode as decode_checkpoint
 from raylite.actors.follower.checkpoint import encode as encode_checkpoint
 from raylite.actors.follower.ownership import OWNER_FILE
-from raylite.actors.follower.segment import BLOCK_BYTES, SegmentHeader, decode_header, encode_header
+from raylite.actors.follower.segment import DISK_BLOCK_BYTES, SegmentHeader, decode_header, encode_header
 from raylite.actors.replica.wal_index import WalIndexHeader
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.directory import DatabaseFileMetadata as CopyRecord
@@ -64,7 +64,7 @@ WRITE = encode(
         5,
         16,
         3,
-        encode_keyed_outcomes([b"k" * IDEMPOTENCY_KEY_BYTES + b"note"]),
+        encode_idempotency_records([b"k" * IDEMPOTENCY_KEY_BYTES + b"note"]),
     ),
     ChunkPages([1, 3], [b"a" * 16, b"b" * 16]),
 )
@@ -106,10 +106,12 @@ def _record_again(data: bytes) -> bytes | None:
         return None
     if head.kind == records.RecordKind.CHUNK:
         position, chunk = (
-            records.decode_position(payload[: records.ENCODED_LOG_POSITION_BYTES]),
+            records.decode_log_position(payload[: records.ENCODED_LOG_POSITION_BYTES]),
             bytes(payload[records.ENCODED_LOG_POSITION_BYTES :]),
         )
-        parts = records.RecordFields(records.RecordKind.CHUNK, head.database.encode(), position.pack(), chunk)
+        parts = records.EncodedRecordFields(
+            records.RecordKind.CHUNK, head.database.encode(), position.pack(), chunk
+        )
     else:
         parts = records.encode_record_fields(
             records.JournalRecord(head.database, records.decode_journal_change(head.kind, payload))
@@ -140,7 +142,7 @@ def _segment_header(data: bytes) -> bytes | None:
 
 
 def _forged_segment_header(data: bytes) -> bytes:
-    block = data[:BLOCK_BYTES].ljust(48, b"\0")
+    block = data[:DISK_BLOCK_BYTES].ljust(48, b"\0")
     return block[:44] + struct.pack(">I", zlib.crc32(block[:44])) + block[48:]
 
 
@@ -161,10 +163,10 @@ def _forged_index_header(data: bytes) -> bytes:
 
 def _keys() -> IdempotencyKeys:
     keys = IdempotencyKeys(2)
-    keys.add_encoded_outcomes(
-        3, encode_keyed_outcomes([b"k" * IDEMPOTENCY_KEY_BYTES + b"one", b"m" * IDEMPOTENCY_KEY_BYTES])
+    keys.add_encoded_write_results(
+        3, encode_idempotency_records([b"k" * IDEMPOTENCY_KEY_BYTES + b"one", b"m" * IDEMPOTENCY_KEY_BYTES])
     )
-    keys.add_encoded_outcomes(5, encode_keyed_outcomes([b"l" * IDEMPOTENCY_KEY_BYTES]))
+    keys.add_encoded_write_results(5, encode_idempotency_records([b"l" * IDEMPOTENCY_KEY_BYTES]))
     return keys
 
 

@@ -17,8 +17,8 @@ from raylite.actors.stream.codec import (
     FrameParser,
     ProtocolViolation,
     append_frame,
-    decode_payload,
-    encode_payload,
+    decode_wire_message,
+    encode_wire_message,
 )
 from raylite.actors.stream.handshake import (
     ClientHandshake,
@@ -59,17 +59,17 @@ def _payloads() -> tuple[bytes, ...]:
     )  # fmt: skip
     answer = Answer([ROWS], str(PLACE), "primary", "weur", True, False)
     failures = Failure("StatementError", ("no such table", "SELECT 1", 7)), Failure("OutcomeNotKept", (9,))
-    own = tuple(encode_payload(one) for one in (query, answer, *failures))
+    own = tuple(encode_wire_message(one) for one in (query, answer, *failures))
     return (*map(_message, kinds), *own)
 
 
 def _payload(data: bytes) -> bytes:
-    found = decode_payload(data)
+    found = decode_wire_message(data)
     if isinstance(found, Failure):
         assert isinstance(str(error_from_failure(found)), str)
     if isinstance(found, Query):
         assert found.seconds == found.seconds, "no deadline comes of what is no number"
-    return encode_payload(found)
+    return encode_wire_message(found)
 
 
 def _framed(*payloads: bytes) -> bytes:
@@ -138,7 +138,7 @@ def _credit(data: bytes) -> bytes:
 def _reason(data: bytes) -> None:
     assert (
         len(channel_codec.encode_close_reason(channel_codec.decode_close_reason(data)))
-        < channel_codec.MAX_DATA_BYTES
+        < channel_codec.MAX_DATA_FRAME_PAYLOAD_BYTES
     )
 
 

@@ -74,7 +74,7 @@ def test_cold_storage_alone_has_all_that_was_uploaded_and_it_is_said_up_to_where
     catalogue_is_uploaded(directory)
     lose(directory, "cold")
     recovered: Any = raylite(directory, "recover", "--retention", "90")
-    assert DataDirectory(directory).update_retention_seconds(0) == 90 * 86_400
+    assert DataDirectory(directory).update_cold_retention_seconds(0) == 90 * 86_400
     catalogue, shop = recovered["databases"]
     assert (catalogue["name"], shop["name"], shop["problem"]) == ("_registry", "shop", "")
     assert shop["bookmark"] == verified["bookmark"]
@@ -109,7 +109,7 @@ def test_a_backup_starts_another_system_and_both_go_on(
     assert before == sorted(path for path in (directory / "cold").rglob("*") if "successors" in path.parts)
     raylite(other, "restore", str(place), "--retention", "90")
     try:
-        assert DataDirectory(other).update_retention_seconds(0) == 90 * 86_400
+        assert DataDirectory(other).update_cold_retention_seconds(0) == 90 * 86_400
         raylite(other, "execute", "shop", "--command", "INSERT INTO t VALUES (3)")
         raylite(directory, "execute", "shop", "--command", "INSERT INTO t VALUES (4)")
         assert (rows(directory), rows(other)) == ([1, 2, 4], [1, 2, 3])

@@ -20,13 +20,15 @@ from raylite.policies.errors import NotAllowed
 from raylite.policies.quorum import Members
 from raylite.policies.tokens import parse_token
 from raylite.policies.versions import DATA_FORMAT_VERSION
-from raylite.router.client.admin import open_handle
+from raylite.router.client.admin import open_database_handle
 
 NEW_ROW = "INSERT INTO t (label) VALUES ('after the upgrade');"
 
 
 async def databases(world):
-    return {one.name: open_handle(world.runtime, one, LOCAL_NODE) for one in await world.ask("databases")}
+    return {
+        one.name: open_database_handle(world.runtime, one, LOCAL_NODE) for one in await world.ask("databases")
+    }
 
 
 @pytest.mark.parametrize("fixture", ["stopped", "killed", "recovered"])

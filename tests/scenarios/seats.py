@@ -101,7 +101,7 @@ def _of_replication(
             return core.change_members(members_of(members).current, now)
         case _ if core.leader is not None:
             window = core.leader.chunk_window
-            return core.replicate(entries.make(window.position_before(window.end_ordinal), words), now)
+            return core.replicate(entries.make(window.position_before_chunk(window.end_ordinal), words), now)
         case _:
             raise ValueError(f"no leader to {verb}")
 
@@ -186,7 +186,7 @@ def state(core: Core, entries: Entries, now: float) -> str:
         case primary.PrimaryStateMachine(leader=lead):
             assert lead is not None
             kept = lead.chunk_window
-            window = f"{show(kept.start_position)}..{show(kept.position_before(kept.end_ordinal))}"
+            window = f"{show(kept.start_position)}..{show(kept.position_before_chunk(kept.end_ordinal))}"
             peers = [
                 f"{peer_name(core, one.id)} {one.state.name} {one.acked_chunk_ordinal}"
                 for one in lead.peers.values()

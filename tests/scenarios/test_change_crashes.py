@@ -18,7 +18,7 @@ from tests.unit.log_model import opened
 
 from raylite.actors.core import follower
 from raylite.actors.core.leader import Committed
-from raylite.actors.core.log_effects import StoreEffect, StoreInitialMembers
+from raylite.actors.core.log_effects import JournalWriteEffect, StoreInitialMembers
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined
@@ -72,14 +72,16 @@ class Stored(World):
             changes = [
                 one
                 for one in effects
-                if not isinstance(one, follower.SendReply | follower.ReadChunksAtKnownLocations)
+                if not isinstance(one, follower.SendReply | follower.ReadChunksAtJournalOffsets)
             ]
             store(self.journals[name], changes)
         super()._carry_out(name, effects, asker)
 
 
 def store(journal: Journal, changes: Sequence[object]) -> None:
-    records = [JournalRecord(DATABASE, change) for change in changes if isinstance(change, StoreEffect)]
+    records = [
+        JournalRecord(DATABASE, change) for change in changes if isinstance(change, JournalWriteEffect)
+    ]
     assert len(records) == len(changes)
     if records:
         journal.write(records)
@@ -123,7 +125,7 @@ def taken_over(disks: dict[str, Disk], entries: Entries) -> Stored:
         "\n".join(f"q connected {name}" for name in EVERYONE if member_of(name) in core.followers_to_connect)
     )
     world.play(
-        f"*->*\nq propose {core.epoch}/{window.position_before(window.end_ordinal).sequence + 1}z\n*->*"
+        f"*->*\nq propose {core.epoch}/{window.position_before_chunk(window.end_ordinal).sequence + 1}z\n*->*"
     )
     return world
 

@@ -12,7 +12,7 @@ from tests.scenarios.script import Command
 
 from raylite.actors.core import follower, leader, primary, replica
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
+from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendRebase
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import SendPromiseRequest
@@ -116,7 +116,7 @@ class World:
             case replica.ReplicaLog() if isinstance(message, m.Append):
                 self._carry_out(sent.receiver, core.receive(message), sent.sender)
             case replica.ReplicaLog() if isinstance(message, m.Diverged):
-                self._carry_out(sent.receiver, core.on_diverged(message))
+                self._carry_out(sent.receiver, core.on_log_diverged(message))
             case primary.PrimaryStateMachine() if isinstance(message, m.Follow):
                 self._informed.discard((sent.receiver, sent.sender))
                 self._carry_out(sent.receiver, core.add_replica(sent.sender, message.committed, self.now))
@@ -138,7 +138,7 @@ class World:
             match effect:
                 case follower.SendReply(reply_to=Sent() as to):
                     self._send(name, to.sender, effect.message, to.about)
-                case follower.ReadChunksAtKnownLocations(reply_to=Sent() as to):
+                case follower.ReadChunksAtJournalOffsets(reply_to=Sent() as to):
                     data = [self.entries.encoded(self.entries.show(chunk)) for chunk in effect.chunks]
                     answer = m.Chunks(
                         DATABASE,
@@ -154,8 +154,8 @@ class World:
                     self._send(name, name_of(effect.member), effect.message)
                 case (
                     SendAppend()
-                    | ForwardChunks()
-                    | FetchChunks()
+                    | ForwardChunksToLaggingPeer()
+                    | FetchChunksFromFollower()
                     | SendRebase()
                     | leader.NotifyReplicaOfDivergence()
                 ):
@@ -166,14 +166,18 @@ class World:
     def _replicator(
         self,
         name: str,
-        effect: SendAppend | ForwardChunks | FetchChunks | SendRebase | leader.NotifyReplicaOfDivergence,
+        effect: SendAppend
+        | ForwardChunksToLaggingPeer
+        | FetchChunksFromFollower
+        | SendRebase
+        | leader.NotifyReplicaOfDivergence,
     ) -> None:
         core = self.cores[name]
         assert isinstance(core, primary.PrimaryStateMachine)
         assert core.leader is not None
         to = seats.peer_name(core, effect.peer_id)
         match effect:
-            case FetchChunks():
+            case FetchChunksFromFollower():
                 read = m.ReadChunks(
                     DATABASE, effect.source_follower.incarnation, effect.after_position, 8 * 100
                 )
@@ -186,7 +190,7 @@ class World:
                 self._send(name, to, rebase)
             case leader.NotifyReplicaOfDivergence():
                 self._send(name, to, m.Diverged(DATABASE, core.epoch))
-            case ForwardChunks():
+            case ForwardChunksToLaggingPeer():
                 self._send(name, to, self._append(core, to, effect, effect.chunks))
             case SendAppend():
                 chunks = core.leader.chunk_window.chunks_in_range(
@@ -199,7 +203,7 @@ class World:
         self,
         core: primary.PrimaryStateMachine,
         to: str,
-        effect: SendAppend | ForwardChunks,
+        effect: SendAppend | ForwardChunksToLaggingPeer,
         chunks: Sequence[bytes],
     ) -> m.Append:
         assert core.leader is not None

@@ -16,7 +16,7 @@ from tests.services.local_system import LocalSystem
 
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound
-from raylite.policies.patterns import matches_pattern
+from raylite.policies.patterns import name_matches_glob
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.application import application
@@ -58,7 +58,7 @@ class LocalDatabases:
         return entry
 
     async def list_page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
-        found = [one for name, one in sorted(self._entries.items()) if matches_pattern(name, pattern)]
+        found = [one for name, one in sorted(self._entries.items()) if name_matches_glob(name, pattern)]
         return DatabasePage(tuple(found[offset : offset + limit]), len(found))
 
     async def lookup(self, name: str) -> DatabaseEntry:

@@ -15,7 +15,7 @@ def _already_joined(data_dir):
 
 
 def cli(*arguments, status=0, stdin=None):
-    with patch.object(CliSession, "join_system", _already_joined):
+    with patch.object(CliSession, "connect_to_running_system", _already_joined):
         result = CliRunner().invoke(
             main, [str(word) for word in arguments], input=stdin, catch_exceptions=False
         )

@@ -25,7 +25,7 @@ from raylite.actors.stream.server import connect
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.query import (
-    NEEDS_WRITER,
+    RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
     Mode,
@@ -75,7 +75,7 @@ class LocalSurroundings:
         self.missing += database_ids
         return [one for one in database_ids if one in self.gone]
 
-    async def ensure_spare_worker_process(self, mark: Path) -> None:
+    async def ensure_idle_ray_worker(self, mark: Path) -> None:
         """Without Ray there is none."""
 
     @property
@@ -85,7 +85,7 @@ class LocalSurroundings:
     def internal_registry_proxy(self, seconds: float = 0.0) -> InternalRegistryMethods:
         return LocalRegistrar(self)
 
-    def start_log_file(self, folder: Path, actor: str) -> None:
+    def start_logging_to_file(self, folder: Path, actor: str) -> None:
         """Tests ask loggers."""
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
@@ -197,7 +197,7 @@ class LocalSystem:
             database_id or self.database_id, mode, statements, bookmark, seconds, at=at, key=key, repeated=repeated
         )  # fmt: skip
         answer = await self.ask(actor, replace(query, expect_read=not key and looks_like_read(query)))
-        if answer == NEEDS_WRITER:
+        if answer == RESEND_AS_WRITE_RESPONSE:
             answer = await self.ask(actor, query)
         if isinstance(answer, Failure):
             raise error_from_failure(answer)
@@ -230,7 +230,7 @@ class LocalSystem:
             while True:
                 try:
                     reply = await (await self._connection(actor)).request(message, seconds)
-                    if isinstance(reply, Failure) and reply != NEEDS_WRITER:
+                    if isinstance(reply, Failure) and reply != RESEND_AS_WRITE_RESPONSE:
                         raise error_from_failure(reply)
                     return reply
                 except Unreachable:

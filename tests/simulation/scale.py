@@ -34,7 +34,7 @@ from raylite.actors.sqlite.connection import connect
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Unreachable
-from raylite.policies.placement.followers import choose_followers, place_followers
+from raylite.policies.placement.followers import assign_follower_actors_to_nodes, choose_followers
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import BUILT_IN_REGIONS, Regions
 from raylite.policies.routing import Nearest
@@ -144,7 +144,7 @@ class LostRegion:
 
     async def width(self) -> int:
         """As `Registry._max_concurrent_repairs`."""
-        return limits.MAX_WAKES_FOR_REPAIR_PER_NODE * self._nodes
+        return limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE * self._nodes
 
     async def until_healed(self) -> tuple[int, float]:
         """How many followers were replaced, and the seconds from the loss until the last one."""
@@ -181,7 +181,7 @@ def main() -> None:
         f"databases awake: {awake:,} of {given.databases:,}; {woken:.1f} a second wake, as many fall asleep"
     )
     nodes = [Node(f"node-{n}", REGIONS[n % len(REGIONS)], f"zone-{n % 3}") for n in range(given.nodes)]
-    took, sites = timed(lambda: place_followers(nodes, {}, 0))
+    took, sites = timed(lambda: assign_follower_actors_to_nodes(nodes, {}, 0))
     print(f"placing {len(sites)} followers on {given.nodes} nodes: {took:.0f} ms")
     took, _ = timed(lambda: choose_followers("another", sites, REGIONS[0], Regions()), 20)
     print(f"choosing the followers of a new database: {took:.1f} ms")

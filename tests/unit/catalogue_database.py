@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.errors import Error
 from raylite.policies.query import Answer, Failure, Query, error_to_failure
 
@@ -15,7 +15,7 @@ class CatalogueDatabase:
     """Where the catalogue is kept. refusal: why nothing may be written now."""
 
     def __init__(self, path: Path) -> None:
-        path.write_bytes(EMPTY_DATABASE)
+        path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
         self.engine = Engine.open_writer(str(path))
         self.refusal: Error | None = None
         self.catalogue = Catalogue("registry", self._ask)

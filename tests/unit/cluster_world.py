@@ -9,7 +9,7 @@ from raylite.actors.platform.progress import EventLoopHealth
 from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Unreachable
-from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
+from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import FollowerLocation, Node, PrimaryConfig, replica_name
@@ -129,7 +129,7 @@ class FakeCluster:
         sites: Sequence[FollowerLocation],
         *,
         spare: bool,
-        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+        scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
         if self.broken:
             raise Unreachable("a disk", "it cannot be read")

@@ -15,7 +15,7 @@ from tests.unit.replica_process import check_of
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.manifest import Manifest, SnapshotState
-from raylite.actors.cold.names import SegmentName, store_clock_reading_name
+from raylite.actors.cold.names import SegmentName, retention_timestamp_object_name
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store
@@ -23,7 +23,7 @@ from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk, WalChunk
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFileSystem
-from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Error
@@ -102,7 +102,7 @@ class MemoryStore:
 
     def settle(self) -> None:
         """It was noted long ago that it would be this time now: what is old now may go at once."""
-        self.objects[store_clock_reading_name(self.time)] = (
+        self.objects[retention_timestamp_object_name(self.time)] = (
             b"",
             self.time - UNREFERENCED_OBJECT_GRACE_SECONDS,
         )
@@ -141,7 +141,7 @@ class Log:
         database_id: str = DATABASE,
         epoch: int = 1,
         start: Bookmark | None = None,
-        image: bytes = EMPTY_DATABASE,
+        image: bytes = EMPTY_DATABASE_FILE_CONTENT,
     ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.path = directory / "log.db"
@@ -211,13 +211,13 @@ class Log:
     def _on_commit(self, _connection: apsw.Connection, _name: str, frames: int) -> int:
         commit = self.reader.read_commit(frames)
         made = self.writer.create_write_entry(
-            commit.page_size, commit.database_page_count, commit.page_frames, self.reader.read_page
+            commit.page_size, commit.database_page_count, commit.page_and_frame_numbers, self.reader.read_page
         )
         self._add(list(made))
         return apsw.SQLITE_OK
 
     def _add(self, made: Sequence[NewlyWrittenChunk]) -> Entry:
-        chunks = tuple(_bytes(one.data_source) for one in made)
+        chunks = tuple(_bytes(one.encoded_bytes_or_wal_chunk) for one in made)
         for one in chunks:
             header, pages = decode_pages(one)
             image = bytearray(self.image.ljust(header.database_page_count * PAGE_SIZE, b"\0"))
@@ -243,7 +243,7 @@ def new_run() -> SnapshotUpload:
 def begun(store: Store | None = None) -> Archive:
     """An archive with nothing but its beginning."""
     made = Archive(store or MemoryStore(), DATABASE)
-    made.upload_empty_snapshot(new_run())
+    made.upload_empty_database_snapshot(new_run())
     return made
 
 

@@ -129,7 +129,7 @@ def observe(journal: Journal) -> State:
     for database, one in journal.recovered_logs.items():
         log = one.stored_log
         older = [data for part in log.unindexed_ranges for data in _read(journal, database, part)]
-        contents = older + journal.read_chunks(log.log_index.record_locations)
+        contents = older + journal.read_chunks(log.log_index.chunk_journal_locations)
         chunks = [
             (chunk.position, chunk.is_last_in_entry, data)
             for chunk, data in zip(parse_chunks_metadata(log.base_position, contents), contents, strict=True)
@@ -140,7 +140,7 @@ def observe(journal: Journal) -> State:
         ]
         found[database] = Held(
             one.incarnation,
-            start.members if (start := log.log_base_with_metadata) else None,
+            start.members if (start := log.log_start_with_metadata) else None,
             one.promised_epoch,
             log.commit_position,
             log.base_position,
@@ -153,7 +153,7 @@ def observe(journal: Journal) -> State:
 
 def _read(journal: Journal, database: str, part: UnindexedLogRange) -> list[bytes]:
     """A part that the journal has forgotten, read in steps."""
-    position, found = part.preceding_log_base.position, list[bytes]()
+    position, found = part.log_state_before_range.position, list[bytes]()
     while position != part.end_position:
         more = journal.read_unindexed_chunks(database, part, position, 3000)
         assert more
@@ -309,7 +309,12 @@ def opened(disk: Disk, *, segment_bytes: int = 24 << 10) -> Journal:
 
 def first_needed(states: Iterable[PersistentLogState], newest: int) -> int:
     """Return the oldest segment with a chunk of one of these logs, or `newest` if there is none."""
-    return min([newest, *(one for state in states if (one := state.stored_log.oldest_segment) is not None)])
+    return min(
+        [
+            newest,
+            *(one for state in states if (one := state.stored_log.oldest_journal_segment_number) is not None),
+        ]
+    )
 
 
 def checkpoint_of(

@@ -149,9 +149,9 @@ class Numbered(RealWalFileOperations):
         self.counter.step()
         super().write(fd, data, offset)
 
-    def store_atomically(self, cells: memoryview, index: int, value: int) -> None:
+    def store_shm_integer_atomically(self, cells: memoryview, index: int, value: int) -> None:
         self.counter.step()
-        super().store_atomically(cells, index, value)
+        super().store_shm_integer_atomically(cells, index, value)
 
     def copy_to_mapped_memory(self, target: memoryview, offset: int, data: bytes) -> None:
         self.counter.step()
@@ -172,7 +172,7 @@ def play(scenario: Scenario, fatal: int, said: int, go: int) -> None:
     directory = NumberedDirectory.create_and_lock(Path(scenario.directory), 0)
     directory.counter = counter
     file = ReplicaFile(
-        DatabaseFileGeneration.create_from_previous(directory, scenario.database_id), Numbered(counter)
+        DatabaseFileGeneration.take_over_previous_file(directory, scenario.database_id), Numbered(counter)
     )
     for step in scenario.steps:
         match step:

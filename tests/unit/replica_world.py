@@ -21,7 +21,7 @@ from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import WalFileOperations
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.query import Value
@@ -82,7 +82,7 @@ class Primary:
     def __init__(self, directory: Path, epoch: int = 1, cache_pages: int = 0) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.path = directory / "primary.db"
-        self.path.write_bytes(EMPTY_DATABASE)
+        self.path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
         self.epoch = epoch
         self.per_chunk = 4
         self.keeps_states = True
@@ -141,7 +141,7 @@ class Primary:
     def _on_commit(self, _connection: apsw.Connection, _name: str, frames: int) -> int:
         commit = self.reader.read_commit(frames)
         self.commits.append(commit)
-        pages = [(page, self.reader.read_page(frame)) for page, frame in commit.page_frames]
+        pages = [(page, self.reader.read_page(frame)) for page, frame in commit.page_and_frame_numbers]
         entry = cut_into_chunks(
             self.tail,
             pages,
@@ -213,7 +213,7 @@ class Copy:
 
     def open(self) -> None:
         self.directory = DatabaseDirectory.create_and_lock(self._path, 0)
-        self.generation = DatabaseFileGeneration.create_from_previous(self.directory, DATABASE)
+        self.generation = DatabaseFileGeneration.take_over_previous_file(self.directory, DATABASE)
         self.file = ReplicaFile(self.generation, self._medium)
         self.is_open = True
 

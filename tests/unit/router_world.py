@@ -210,7 +210,7 @@ class World:
     async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def on_database_responded(self, name: str) -> None:
+    def on_database_reachable_again(self, name: str) -> None:
         """Lookups have no budget here."""
 
     def request_on_demand_replica(self, name: str, route: Route) -> None:

@@ -8,10 +8,10 @@ from collections.abc import Callable, Coroutine
 import uvloop
 
 from raylite.actors.core.messages import Append
-from raylite.actors.stream.handshake import Identity, derive_key
+from raylite.actors.stream.handshake import Identity, derive_auth_key
 from raylite.policies.bookmark import initial_bookmark
 
-KEY = derive_key(b"token", "system")
+KEY = derive_auth_key(b"token", "system")
 DIALLER = Identity("primary:shop", "weur", KEY)
 LISTENER = Identity("follower:1", "enam", KEY)
 PLACE = initial_bookmark("db")

@@ -11,10 +11,10 @@ from ray.autoscaler._private.kuberay.autoscaling_config import _derive_autoscali
 from ray.autoscaler._private.util import prepare_config, validate_config
 
 from raylite.policies.placement.followers import (
+    assign_follower_actors_to_nodes,
     choose_followers,
-    place_followers,
-    region_of,
-    tolerated_domain_losses,
+    region_failure_domain,
+    tolerated_failure_domain_losses,
     tolerated_node_losses,
 )
 from raylite.policies.placement.storage_nodes import nodes_for_new_followers
@@ -47,12 +47,15 @@ def storage_nodes(node_types):
 
 def tolerated(nodes):
     """Return how many nodes and regions may be lost, over 100 databases."""
-    sites = {site.follower: site for site in place_followers(nodes, {}, 0)}
+    sites = {site.follower: site for site in assign_follower_actors_to_nodes(nodes, {}, 0)}
     chosen = [
         choose_followers(f"database-{n}", sites.values(), nodes[0].region, Regions()) for n in range(100)
     ]
     spreads = [[sites[follower] for follower in one] for one in chosen]
-    return {(tolerated_node_losses(spread), tolerated_domain_losses(spread, region_of)) for spread in spreads}
+    return {
+        (tolerated_node_losses(spread), tolerated_failure_domain_losses(spread, region_failure_domain))
+        for spread in spreads
+    }
 
 
 @pytest.mark.parametrize("name", ["cluster.yaml", "examples/own_machines.yaml"])

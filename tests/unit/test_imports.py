@@ -52,7 +52,7 @@ def test_replica_reader_is_loaded_only_for_a_replica_on_this_node(tmp_path):
 import pathlib
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.router import backends
-backends.close_dead_replicas()
+backends.close_files_of_stopped_replicas()
 assert backends.open_local_replica(pathlib.Path({str(tmp_path / "replica-weur")!r}), DEFAULT_CONFIG) is None
 """
     assert modules_after(program) & ENGINE == set()

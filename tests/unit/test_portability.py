@@ -87,7 +87,7 @@ import os, sys
 sys.path = sys.argv[1:]
 from raylite.actors.platform import machine
 print(machine._kernel.__name__, hasattr(os, "fdatasync"), end=" ")
-print(len(machine.current_machine.boot_id()), machine.current_machine.descriptor_limit() > 256)
+print(len(machine.current_machine.boot_id()), machine.current_machine.file_descriptor_limit() > 256)
 try:
     exec("open('/proc/self/stat')", {"__name__": "raylite.example"})
 except FileNotFoundError:

@@ -10,9 +10,9 @@ from raylite.actors.features.calls.pool import FunctionProcess
 from raylite.actors.features.calls.protocol import SHORT_CALL_THRESHOLD_SECONDS
 from raylite.actors.features.calls.recording import QueryRecording
 from raylite.actors.features.calls.run import (
-    CALL_TRANSACTION_ID,
-    CallContext,
-    CallEvictedFromGroup,
+    FUNCTION_CALL_TRANSACTION_ID,
+    CallEvictedFromGroupCommit,
+    FunctionCallContext,
     FunctionCallRunner,
 )
 from raylite.actors.platform.cancellation import cancelled_query_numbers
@@ -20,16 +20,16 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import SEE_QUERIES_COMMAND_HINT
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import row_bytes
-from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.idempotency import must_store_outcome
-from raylite.actors.writer.jobs import JobGroup, WriteJob
+from raylite.actors.writer.jobs import GroupCommit, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, Error, Overloaded
 from raylite.policies.features.calls import Call, CallOutput
 from raylite.policies.query import Mode, Query, Statement
 
 
-class FunctionCallGroup(JobGroup):
+class FunctionCallGroup(GroupCommit):
     """Runs function calls in one transaction, each in a savepoint. It holds a function process until `close`.
 
     A failed call rolls back only its own savepoint. Some errors make SQLite roll back the whole transaction, such as
@@ -42,8 +42,8 @@ class FunctionCallGroup(JobGroup):
     def __init__(
         self,
         jobs: Sequence[WriteJob],
-        context: CallContext,
-        file: PrimaryFile,
+        context: FunctionCallContext,
+        file: PrimaryDatabaseFile,
         process: FunctionProcess,
         refusal: Error | None,
     ) -> None:
@@ -98,7 +98,7 @@ class FunctionCallGroup(JobGroup):
                 )
             self._commit_calls()
         finally:
-            self._kill_process_if_call_abandoned()
+            self._abort_call_started_in_advance()
             self._primary_file.engine.roll_back()
 
     def _take_next_job(self) -> WriteJob | None:
@@ -132,7 +132,7 @@ class FunctionCallGroup(JobGroup):
         )
         return call if is_in_time and is_new else None
 
-    def _kill_process_if_call_abandoned(self) -> None:
+    def _abort_call_started_in_advance(self) -> None:
         """Kill the function process if it has started the next call early, and that call will not run now.
 
         The call's function has run no SQL yet.
@@ -147,12 +147,12 @@ class FunctionCallGroup(JobGroup):
         assert isinstance(call, Call), "the writer groups calls only with calls"
         result = file.find_result_by_idempotency_key(call)
         if result is None and call.number in cancelled_query_numbers:
-            result = file.build_skipped_query_result(Cancelled(f"the function {call.function_name}"))
+            result = file.build_unexecuted_query_result(Cancelled(f"the function {call.function_name}"))
         if result is None and boottime() >= job.queue_deadline:
             what = (
                 f"the call timed out waiting for earlier queries on database {self._call_context.database!r}"
             )
-            result = file.build_skipped_query_result(
+            result = file.build_unexecuted_query_result(
                 Overloaded(what, len(self.jobs), SEE_QUERIES_COMMAND_HINT)
             )
         if (
@@ -160,9 +160,9 @@ class FunctionCallGroup(JobGroup):
             and not file.engine.in_transaction
             and (error := self._begin_transaction()) is not None
         ):
-            result = file.build_skipped_query_result(error)
+            result = file.build_unexecuted_query_result(error)
         if result is not None:
-            self._kill_process_if_call_abandoned()
+            self._abort_call_started_in_advance()
             self.finished_jobs.append((job, result))
             return 0
         recording = QueryRecording(free_bytes if len(self.jobs) > 1 else 0)  # a lone call is never replayed
@@ -177,14 +177,14 @@ class FunctionCallGroup(JobGroup):
         )
         try:
             execution = run.run(job.queue_deadline, evict_at, self._peek_next_call())
-        except CallEvictedFromGroup:
+        except CallEvictedFromGroupCommit:
             self.jobs_to_run_alone.append(job)
             return 0
         self._completed_calls.append((job, run, execution))
         return row_bytes(execution.results[0].rows[0]) + recording.size_bytes
 
     def _begin_transaction(self) -> Error | None:
-        error = self._primary_file.run_transaction_step(
+        error = self._primary_file.run_query_in_open_transaction(
             self._build_transaction_query(Mode.BATCH, (), 0)
         ).error
         if error is not None:
@@ -193,7 +193,9 @@ class FunctionCallGroup(JobGroup):
 
     def _build_transaction_query(self, mode: Mode, statements: tuple[Statement, ...], step: int) -> Query:
         database, seconds = self.jobs[0].query.database, self._call_context.config.transaction_seconds
-        return Query(database, mode, statements, "", seconds, transaction=CALL_TRANSACTION_ID, step=step)
+        return Query(
+            database, mode, statements, "", seconds, transaction=FUNCTION_CALL_TRANSACTION_ID, step=step
+        )
 
     def _commit_calls(self) -> None:
         runs, file = self._completed_calls, self._primary_file
@@ -204,7 +206,7 @@ class FunctionCallGroup(JobGroup):
         if (
             has_written
             and not file.engine.in_transaction
-            and not self._replay_calls([one[1] for one in runs])
+            and not self._replay_recorded_queries([one[1] for one in runs])
         ):
             self.jobs_to_run_alone += [job for job, _, _ in runs]
             return
@@ -228,9 +230,9 @@ class FunctionCallGroup(JobGroup):
             [one[1].call for one in self._completed_calls],
             [_result_to_store_for_retries(one[2]) for one in self._completed_calls],
         )
-        with file.store_outcomes_on_commit(calls, outcomes):
+        with file.store_query_outcomes_on_commit(calls, outcomes):
             if commit:
-                error = file.run_transaction_step(
+                error = file.run_query_in_open_transaction(
                     self._build_transaction_query(Mode.COMMIT, (Statement("COMMIT"),), 1)
                 ).error
             file.engine.roll_back()
@@ -242,10 +244,10 @@ class FunctionCallGroup(JobGroup):
             and (outcomes[0].error is None or must_store_outcome(outcomes[0]))
         ):
             # A retry runs alone. Its outcome is stored even if it only read, because a late attempt could write.
-            file.log_query_outcome(calls[0], outcomes[0])
+            file.append_query_outcome_to_log(calls[0], outcomes[0])
         return file.build_job_result(ExecutionResult([], False, error), before)
 
-    def _replay_calls(self, runs: Sequence[FunctionCallRunner]) -> bool:
+    def _replay_recorded_queries(self, runs: Sequence[FunctionCallRunner]) -> bool:
         """Repeat the recorded SQL of the calls in a new transaction.
 
         Return whether every query had the same result or error as before, so that the functions need not run again.

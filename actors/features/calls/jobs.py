@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from raylite.actors.features.calls.group import FunctionCallGroup
 from raylite.actors.features.calls.pool import FunctionProcess
-from raylite.actors.features.calls.run import CallContext
+from raylite.actors.features.calls.run import FunctionCallContext
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.writer.file import PrimaryFile
-from raylite.actors.writer.jobs import JobGroup, RequeueCallback, WriteJob
+from raylite.actors.writer.file import PrimaryDatabaseFile
+from raylite.actors.writer.jobs import GroupCommit, RequeueCallback, WriteJob
 from raylite.actors.writer.queries import QueryJob
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, UnsupportedVersion
@@ -17,10 +17,10 @@ from raylite.policies.features.calls import PYTHON_VERSION, Call, CallFailure, C
 from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
 
 
-class CallJobFactory:
+class FunctionCallJobFactory:
     """Creates the write jobs for a primary's `Database.call` requests. All methods belong to the event loop."""
 
-    def __init__(self, context: CallContext) -> None:
+    def __init__(self, context: FunctionCallContext) -> None:
         self.call_context = context
         self._on_process_available: RequeueCallback | None = None
 
@@ -29,7 +29,7 @@ class CallJobFactory:
         assert isinstance(call, Call), "the primary registers this factory for calls"
         error = _reason_to_refuse_call(call, self.call_context.config)
         if error is None:
-            return CallJob(self, call, arrived, seconds)
+            return FunctionCallJob(self, call, arrived, seconds)
         if not call.repeated or call.only_reads:
             raise error
         # A primary with other settings may have committed an earlier attempt, so "nothing was applied" could be false.
@@ -50,22 +50,26 @@ class CallJobFactory:
             self.call_context.process_pool.cancel_wait(self._on_process_available)
 
 
-class CallJob(WriteJob):
+class FunctionCallJob(WriteJob):
     """A function call in the writer's queue. Other writes may pass it until a process is free to run it."""
 
     __slots__ = ("_job_factory",)
 
-    group_commit_kind = "calls"
+    group_commit_compatibility_key = "calls"
     requires_group_commit = True
 
-    def __init__(self, calls: CallJobFactory, call: Call, arrived: float, seconds: float) -> None:
+    def __init__(self, calls: FunctionCallJobFactory, call: Call, arrived: float, seconds: float) -> None:
         # A retry runs alone, so that two attempts at one call are never in the same group.
         super().__init__(call, arrived, seconds, may_group=not call.repeated)
         self._job_factory = calls
 
-    def create_group(
-        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
-    ) -> JobGroup | None:
+    def create_group_commit(
+        self,
+        jobs: Sequence[WriteJob],
+        file: PrimaryDatabaseFile,
+        refusal: Error | None,
+        wake: RequeueCallback,
+    ) -> GroupCommit | None:
         """Return a group that runs the function calls in one transaction, or None if no child process is free."""
         process = self._job_factory.try_acquire_process(wake)
         return (

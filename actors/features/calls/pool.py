@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.features.calls import process
-from raylite.actors.features.calls.process import ChildProcessHandle, describe_exit
+from raylite.actors.features.calls.process import ChildProcessHandle, describe_exit_status
 from raylite.actors.features.calls.protocol import FROM_PROCESS_CODEC
 from raylite.actors.platform import machine
 from raylite.actors.platform.child import PIPE_POLL_SECONDS, MessageChannel
@@ -152,7 +152,7 @@ class FunctionProcessPool:
             machine.current_machine.start_thread(self._start_process, "function process")
         except RuntimeError as error:
             self._loop.call_soon(
-                self._on_start_finished,
+                self._on_process_start_finished,
                 Unreachable(_PROCESS_NAME_IN_ERRORS, f"it could not be started: {error}"),
             )
 
@@ -160,18 +160,18 @@ class FunctionProcessPool:
         """Start a process and wait until it is ready. This runs on its own thread."""
         outcome: FunctionProcess | Error
         try:
-            outcome = self._wait_until_ready(FunctionProcess(process.start(self._config)))
+            outcome = self._wait_until_process_ready(FunctionProcess(process.start(self._config)))
         except OSError as error:
             outcome = Unreachable(
                 _PROCESS_NAME_IN_ERRORS, f"it could not be started: {describe_exception(error)}"
             )
         try:
-            self._loop.call_soon_threadsafe(self._on_start_finished, outcome)
+            self._loop.call_soon_threadsafe(self._on_process_start_finished, outcome)
         except RuntimeError:  # the loop is closed
             if isinstance(outcome, FunctionProcess):
                 outcome.close()
 
-    def _wait_until_ready(self, new: FunctionProcess) -> FunctionProcess | Error:
+    def _wait_until_process_ready(self, new: FunctionProcess) -> FunctionProcess | Error:
         deadline = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
 
         def check() -> None:
@@ -181,12 +181,12 @@ class FunctionProcessPool:
         with contextlib.suppress(OSError, EOFError, ValueError, Error):
             new.channel.receive(check)
             return new
-        reason = f"it ended with {describe_exit(new.close())} before it was ready"
+        reason = f"it ended with {describe_exit_status(new.close())} before it was ready"
         return Unreachable(
             _PROCESS_NAME_IN_ERRORS, reason, "See the primary's log in Ray for the process's output."
         )
 
-    def _on_start_finished(self, outcome: FunctionProcess | Error) -> None:
+    def _on_process_start_finished(self, outcome: FunctionProcess | Error) -> None:
         self._starting_process_count -= 1
         if isinstance(outcome, FunctionProcess):
             self.release(outcome)

@@ -9,9 +9,9 @@ from typing import Final, Protocol
 
 from raylite.actors.platform.child import ChildProcess, Pipe
 from raylite.policies.config import Config
-from raylite.policies.features.calls import FUNCTION_PROCESS_ENV_VAR
+from raylite.policies.features.calls import IS_USER_FUNCTION_PROCESS_ENV_VAR
 
-_CHILD_MODULE: Final = "raylite.router.function_process.child"
+_CHILD_PROCESS_MAIN_MODULE: Final = "raylite.router.function_process.child"
 
 
 class ChildProcessHandle(Pipe, Protocol):
@@ -32,15 +32,15 @@ class ChildProcessHandle(Pipe, Protocol):
 
 def _start_process(config: Config) -> ChildProcessHandle:
     # NumPy would otherwise start a thread and reserve a buffer for each core.
-    environment = {"OPENBLAS_NUM_THREADS": "1", **os.environ, FUNCTION_PROCESS_ENV_VAR: "1"}
-    return ChildProcess(_CHILD_MODULE, config, runs_user_code=True, environment=environment)
+    environment = {"OPENBLAS_NUM_THREADS": "1", **os.environ, IS_USER_FUNCTION_PROCESS_ENV_VAR: "1"}
+    return ChildProcess(_CHILD_PROCESS_MAIN_MODULE, config, runs_user_code=True, environment=environment)
 
 
 start: Callable[[Config], ChildProcessHandle] = _start_process
 """The function that starts a child process for users' functions, or raises `OSError`. The simulator replaces it."""
 
 
-def describe_exit(status: int | None) -> str:
+def describe_exit_status(status: int | None) -> str:
     """Return a description of a `Popen.returncode`, such as "exit status 3"."""
     if status is None or status >= 0:
         return "no exit status" if status is None else f"exit status {status}"

@@ -84,11 +84,17 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
 MessageToProcess = Invoke | Answer | Failure
 MessageFromProcess = Ready | Step | Printed | Finished
 
-_ENCODER: Final = msgspec.msgpack.Encoder()
+_MSGPACK_ENCODER: Final = msgspec.msgpack.Encoder()
 _MESSAGE_NAME_IN_ERRORS: Final = "a function's query or result"
 TO_PROCESS_CODEC: Final[MessageCodec[MessageToProcess]] = MessageCodec(
-    _ENCODER, msgspec.msgpack.Decoder(MessageToProcess), limits.MAX_FRAME_BYTES, _MESSAGE_NAME_IN_ERRORS
+    _MSGPACK_ENCODER,
+    msgspec.msgpack.Decoder(MessageToProcess),
+    limits.MAX_FRAME_BYTES,
+    _MESSAGE_NAME_IN_ERRORS,
 )
 FROM_PROCESS_CODEC: Final[MessageCodec[MessageFromProcess]] = MessageCodec(
-    _ENCODER, msgspec.msgpack.Decoder(MessageFromProcess), limits.MAX_FRAME_BYTES, _MESSAGE_NAME_IN_ERRORS
+    _MSGPACK_ENCODER,
+    msgspec.msgpack.Decoder(MessageFromProcess),
+    limits.MAX_FRAME_BYTES,
+    _MESSAGE_NAME_IN_ERRORS,
 )

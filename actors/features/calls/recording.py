@@ -7,11 +7,11 @@ from typing import Final
 import msgspec
 
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.policies import limits
 from raylite.policies.query import Query
 
-_ENCODER: Final = msgspec.msgpack.Encoder()
+_MSGPACK_ENCODER: Final = msgspec.msgpack.Encoder()
 _QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query)
 
 
@@ -34,13 +34,13 @@ class QueryRecording:
         """Record a query together with its results or error."""
         if self._queries_and_results is None:
             return
-        encoded, observed = _ENCODER.encode(query), _encode_result_for_comparison(execution)
+        encoded, observed = _MSGPACK_ENCODER.encode(query), _encode_result_for_comparison(execution)
         self._queries_and_results.append((encoded, observed))
         self.size_bytes += len(encoded) + len(observed)
         if self.size_bytes > self._limit_bytes:
             self._queries_and_results = None
 
-    def replay(self, file: PrimaryFile) -> bool:
+    def replay(self, file: PrimaryDatabaseFile) -> bool:
         """Repeat the queries in the open transaction. Return whether all ran, with the recorded results and errors."""
         if self._queries_and_results is None:
             return False
@@ -49,7 +49,7 @@ class QueryRecording:
                 _QUERY_DECODER.decode(encoded), seconds=limits.FUNCTION_GROUP_COMMIT_WAIT_SECONDS
             )
             if (
-                _encode_result_for_comparison(file.run_transaction_step(query)) != observed
+                _encode_result_for_comparison(file.run_query_in_open_transaction(query)) != observed
                 or not file.engine.in_transaction
             ):
                 return False
@@ -62,4 +62,4 @@ def _encode_result_for_comparison(execution: ExecutionResult) -> bytes:
     1 and 1.0 encode differently.
     """
     results = [(one.columns, one.rows, one.meta.changes, one.meta.last_row_id) for one in execution.results]
-    return _ENCODER.encode((results, repr(execution.error)))
+    return _MSGPACK_ENCODER.encode((results, repr(execution.error)))

@@ -9,7 +9,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.features.calls.pool import FunctionProcess, FunctionProcessPool
-from raylite.actors.features.calls.process import describe_exit
+from raylite.actors.features.calls.process import describe_exit_status
 from raylite.actors.features.calls.protocol import (
     SHORT_CALL_THRESHOLD_SECONDS,
     Finished,
@@ -22,7 +22,7 @@ from raylite.actors.platform.cancellation import cancelled_query_numbers
 from raylite.actors.platform.child import PIPE_POLL_SECONDS
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import (
@@ -39,7 +39,7 @@ from raylite.policies.errors import (
 from raylite.policies.features.calls import Call, CallOutput
 from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta, error_to_failure
 
-CALL_TRANSACTION_ID: Final = b"calls"
+FUNCTION_CALL_TRANSACTION_ID: Final = b"calls"
 """The id of the interactive transaction that a group of `Database.call` functions shares."""
 _ALLOWED_QUERY_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY)
 _OUTPUT_TRUNCATED_NOTICE: Final = b"\n[raylite discarded the function's further output]\n"
@@ -51,7 +51,7 @@ _MEMORY_LIMIT_ADVICE: Final = "Process less data in each call, or raise the `fun
 
 
 @dataclass(frozen=True, slots=True)
-class CallContext:
+class FunctionCallContext:
     """The database name, primary name, region, settings and process pool with which a primary runs users' functions."""
 
     database: str
@@ -61,7 +61,7 @@ class CallContext:
     process_pool: FunctionProcessPool
 
 
-class CallEvictedFromGroup(Exception):
+class CallEvictedFromGroupCommit(Exception):
     """A user's function was stopped, because earlier calls in the same transaction have waited too long to commit.
 
     The function then runs again in a transaction of its own.
@@ -87,23 +87,23 @@ class FunctionCallRunner:
     def __init__(
         self,
         call: Call,
-        context: CallContext,
-        file: PrimaryFile,
+        context: FunctionCallContext,
+        file: PrimaryDatabaseFile,
         process: FunctionProcess,
         recording: QueryRecording,
         refusal: Error | None,
         is_interrupted: Callable[[], bool],
     ) -> None:
-        self.call, self._context, self._primary_file, self._process = call, context, file, process
+        self.call, self._call_context, self._primary_file, self._process = call, context, file, process
         self.query_recording, self._error_if_write_attempted, self._is_interrupted = (
             recording,
             refusal,
             is_interrupted,
         )
         self.keeps_writes = self._has_written = False
-        self._session_counters = call.recalls or (0, 0)
+        self._last_rowid_and_changes = call.recalls or (0, 0)
         self._printed_output = bytearray(), bytearray()
-        self._started_at = self._times_out_at = self._evict_from_group_at = 0.0
+        self._started_at = self._times_out_at = self._evict_from_group_commit_at = 0.0
         self._fatal_error: Error | None = None
         self._error_that_caused_rollback: Error | None = None
         self._sql_duration_ms = 0.0
@@ -114,11 +114,11 @@ class FunctionCallRunner:
 
         Args:
             deadline: When the call times out.
-            evict_at: When to stop the function, roll back its savepoint and raise `CallEvictedFromGroup`.
+            evict_at: When to stop the function, roll back its savepoint and raise `CallEvictedFromGroupCommit`.
             following: The next call of the group, which is sent to the process in advance.
         """
-        self._started_at, self._evict_from_group_at = boottime(), evict_at
-        self._times_out_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
+        self._started_at, self._evict_from_group_commit_at = boottime(), evict_at
+        self._times_out_at = min(deadline, self._started_at + self._call_context.config.transaction_seconds)
         engine = self._primary_file.engine
         try:
             engine.begin_subtransaction(self.call)
@@ -130,9 +130,9 @@ class FunctionCallRunner:
             pickled, error, self.keeps_writes = b"", raised.with_traceback(None), False
         wrote = self.keeps_writes and self._has_written
         meta = StatementMeta(
-            self._sql_duration_ms, self._changed_row_count, self._session_counters[0], wrote,
-            engine.cached_size_bytes, self._rows_read,
-            self._rows_written, self._session_counters[1],
+            self._sql_duration_ms, self._changed_row_count, self._last_rowid_and_changes[0], wrote,
+            engine.last_known_database_bytes, self._rows_read,
+            self._rows_written, self._last_rowid_and_changes[1],
         )  # fmt: skip
         return ExecutionResult(
             [CallOutput(pickled, *map(bytes, self._printed_output)).as_rows(meta)], wrote, error
@@ -166,7 +166,7 @@ class FunctionCallRunner:
             self._check_process_after_call(message)
             self._process.call_started_in_advance = following if message.starts_next_call else None
         except (OSError, EOFError):
-            reason = f"did not return, because its process ended with {describe_exit(self._process.close())}"
+            reason = f"did not return, because its process ended with {describe_exit_status(self._process.close())}"
             self._check_time_limit(
                 boottime()
             )  # the process ends itself if the primary is paused past the deadline
@@ -184,7 +184,7 @@ class FunctionCallRunner:
     def _build_invoke_message(self, call: Call, seconds: float) -> Invoke:
         recalls = call.recalls or (0, 0)
         return Invoke(
-            self._context.database,
+            self._call_context.database,
             call.database,
             call.pickled_function,
             call.function_digest,
@@ -198,15 +198,15 @@ class FunctionCallRunner:
             return error_to_failure(self._fatal_error)
         if self._error_that_caused_rollback is not None:
             reason = f"a statement failed: {self._error_that_caused_rollback.summary}"
-            return error_to_failure(TransactionLost(self._context.database, reason))
+            return error_to_failure(TransactionLost(self._call_context.database, reason))
         call, now = self.call, boottime()
-        seconds = min(self._times_out_at - now, self._evict_from_group_at - now, step.seconds)
+        seconds = min(self._times_out_at - now, self._evict_from_group_commit_at - now, step.seconds)
         query = Query(
             call.database, step.query_mode, step.statements, "", seconds, number=call.number,
-            transaction=CALL_TRANSACTION_ID,
+            transaction=FUNCTION_CALL_TRANSACTION_ID,
             step=1, recalls=step.session_counters,
         )  # fmt: skip
-        execution = self._primary_file.run_transaction_step(query, self._error_if_write_attempted)
+        execution = self._primary_file.run_query_in_open_transaction(query, self._error_if_write_attempted)
         if self._primary_file.engine.in_transaction:
             self.query_recording.add(query, execution)
         if (error := execution.error) is None:
@@ -214,7 +214,12 @@ class FunctionCallRunner:
             for rows in execution.results:
                 self._add_statement_counters(rows)
             return Answer(
-                execution.results, "", self._context.actor_name, self._context.region, True, execution.wrote
+                execution.results,
+                "",
+                self._call_context.actor_name,
+                self._call_context.region,
+                True,
+                execution.wrote,
             )
         if isinstance(error, TransactionLost):  # not the function's fault, so the client retries
             self._fatal_error = Interrupted("the function's transaction")
@@ -245,14 +250,14 @@ class FunctionCallRunner:
         """Decide whether the call keeps its writes. Return its pickled result and the function's error, or raise."""
         if self._fatal_error is not None:
             raise self._fatal_error
-        size, limit = len(finished.pickled_result), self._context.config.result_bytes
+        size, limit = len(finished.pickled_result), self._call_context.config.result_bytes
         if finished.failure is None and size > limit:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
         if finished.keeps_writes and self._error_that_caused_rollback is not None:
             raise self._error_that_caused_rollback
-        if finished.keeps_writes and self._primary_file.engine.violates_foreign_key:
+        if finished.keeps_writes and self._primary_file.engine.has_deferred_foreign_key_violation:
             raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
-        self.keeps_writes, self._session_counters = finished.keeps_writes, finished.session_counters
+        self.keeps_writes, self._last_rowid_and_changes = finished.keeps_writes, finished.session_counters
         if finished.failure is None:
             return finished.pickled_result, None
         error = FunctionError(self.call.function_name, *finished.failure)
@@ -266,7 +271,7 @@ class FunctionCallRunner:
     def _raise_if_must_stop(self) -> None:
         """Raise if the user's function was interrupted or cancelled, or has exceeded its time or memory limit.
 
-        Raise `CallEvictedFromGroup` if earlier calls in its transaction have waited too long to commit.
+        Raise `CallEvictedFromGroupCommit` if earlier calls in its transaction have waited too long to commit.
         """
         if self._is_interrupted():
             raise Interrupted("the function")
@@ -274,8 +279,8 @@ class FunctionCallRunner:
             raise Cancelled(f"the function {self.call.function_name}")
         now = boottime()
         self._check_time_limit(now)
-        if now >= self._evict_from_group_at:
-            raise CallEvictedFromGroup
+        if now >= self._evict_from_group_commit_at:
+            raise CallEvictedFromGroupCommit
         if now >= self._process.memory_measured_at + PIPE_POLL_SECONDS:
             self._check_memory_limit(now)
 
@@ -286,7 +291,7 @@ class FunctionCallRunner:
             raise LimitExceeded(what, took, allowed, "seconds", _TIME_LIMIT_ADVICE)
 
     def _check_memory_limit(self, now: float) -> None:
-        process, limit = self._process, self._context.config.function_memory_bytes
+        process, limit = self._process, self._call_context.config.function_memory_bytes
         process.memory_measured_at, process.resident_bytes = now, process.os_process.resident_bytes()
         if process.resident_bytes > limit:
             what = f"the memory of the function {self.call.function_name}"
@@ -297,7 +302,7 @@ class FunctionCallRunner:
 
         Otherwise kill its process if it left a thread running, or more than half of that limit in use.
         """
-        limit, now = self._context.config.function_memory_bytes, boottime()
+        limit, now = self._call_context.config.function_memory_bytes, boottime()
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function_name} needs"
             raise LimitExceeded(what, limit, limit, "bytes or more", _MEMORY_LIMIT_ADVICE)

@@ -25,7 +25,7 @@ _SPILLED_PART_HEADER: Final = struct.Struct(">?I")
 class ChangeBuffer:
     """Buffers change feed entries as encoded records: the newest in memory, and the others in a temporary file.
 
-    A record has at most `FEED_RECORD_BYTES`, unless it holds a single change. Such a record is split into parts of that
+    A record has at most `MAX_CHANGE_FEED_ROW_BYTES`, unless it holds a single change. Such a record is split into parts of that
     size.
 
     Args:
@@ -34,8 +34,8 @@ class ChangeBuffer:
 
     def __init__(self, folder: Path) -> None:
         self._spill_directory = folder
-        self._current_record, self._record_entry_count = bytearray(), 0
-        self._last_entry_table: FeedTable | None = None
+        self._in_memory_record, self._record_entry_count = bytearray(), 0
+        self._table_of_last_change: FeedTable | None = None
         self._spill_file: IO[bytes] | None = None
 
     def __bool__(self) -> bool:
@@ -47,25 +47,25 @@ class ChangeBuffer:
         Raises `StorageFull` if the temporary file cannot be written.
         """
         encoded, entries = msgspec.msgpack.encode(entry), 1
-        if table is not None and table is not self._last_entry_table:
+        if table is not None and table is not self._table_of_last_change:
             encoded, entries = (
                 msgspec.msgpack.encode(TableHeaderEntry(table.name, table.columns)) + encoded,
                 2,
             )
         if (
             self._record_entry_count
-            and _MSGPACK_ARRAY_HEADER.size + len(self._current_record) + len(encoded)
-            > limits.FEED_RECORD_BYTES
+            and _MSGPACK_ARRAY_HEADER.size + len(self._in_memory_record) + len(encoded)
+            > limits.MAX_CHANGE_FEED_ROW_BYTES
         ):
             self._spill_record_to_file()
             self.add(entry, table)  # the new record must name the table again
             return
-        self._current_record += encoded
+        self._in_memory_record += encoded
         self._record_entry_count += entries
-        self._last_entry_table = table
+        self._table_of_last_change = table
 
     def parts(self) -> Iterator[tuple[bytes, bool]]:
-        """Yield the buffered records in order, as parts of at most `FEED_RECORD_BYTES`.
+        """Yield the buffered records in order, as parts of at most `MAX_CHANGE_FEED_ROW_BYTES`.
 
         Each part comes with a flag that is True if the next part belongs to the same record. Raises
         `StorageFull` after an I/O error on the temporary file.
@@ -77,7 +77,7 @@ class ChangeBuffer:
                     continues, size = _SPILLED_PART_HEADER.unpack(header)
                     yield self._spill_file.read(size), continues
         if self._record_entry_count:
-            yield from self._split_current_record()
+            yield from self._split_record_into_parts()
 
     def clear(self) -> None:
         """Discard all entries."""
@@ -87,11 +87,11 @@ class ChangeBuffer:
             with contextlib.suppress(OSError):  # on a full disk, closing fails to write the buffered bytes
                 spool.close()
 
-    def _split_current_record(self) -> Iterator[tuple[bytes, bool]]:
+    def _split_record_into_parts(self) -> Iterator[tuple[bytes, bool]]:
         record, step = (
             _MSGPACK_ARRAY_HEADER.pack(_MSGPACK_ARRAY_32_MARKER, self._record_entry_count)
-            + self._current_record,
-            limits.FEED_RECORD_BYTES,
+            + self._in_memory_record,
+            limits.MAX_CHANGE_FEED_ROW_BYTES,
         )
         for start in range(0, len(record), step):
             yield record[start : start + step], start + step < len(record)
@@ -100,13 +100,13 @@ class ChangeBuffer:
         with self._translate_disk_errors():
             if self._spill_file is None:
                 self._spill_file = tempfile.TemporaryFile(dir=self._spill_directory)  # noqa: SIM115 - `clear` closes it
-            for part, continues in self._split_current_record():
+            for part, continues in self._split_record_into_parts():
                 self._spill_file.write(_SPILLED_PART_HEADER.pack(continues, len(part)))
                 self._spill_file.write(part)
         self._start_record()
 
     def _start_record(self) -> None:
-        self._current_record, self._record_entry_count, self._last_entry_table = bytearray(), 0, None
+        self._in_memory_record, self._record_entry_count, self._table_of_last_change = bytearray(), 0, None
 
     @contextlib.contextmanager
     def _translate_disk_errors(self) -> Generator[None]:

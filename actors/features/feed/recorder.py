@@ -13,12 +13,12 @@ import msgspec
 
 from raylite.actors.features.feed.buffer import ChangeBuffer
 from raylite.actors.features.feed.rows import PreupdateRowCorrector
-from raylite.actors.features.feed.store import FeedStore
+from raylite.actors.features.feed.store import ChangeFeedStore
 from raylite.actors.features.feed.tables import FeedSettingsPlanner, TableRename
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Row
-from raylite.actors.sqlite.authorizer import SCHEMA_KEYWORDS
-from raylite.actors.sqlite.engine import Engine, TransactionJob
+from raylite.actors.sqlite.authorizer import DDL_KEYWORDS
+from raylite.actors.sqlite.engine import Engine, TransactionCallback
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL
 from raylite.policies import limits
@@ -47,22 +47,22 @@ class ChangeRecorder(EngineExtension):
     """
 
     def __init__(self, engine: Engine) -> None:
-        self._connection, self._internal_sql, self._deadline = (
+        self._connection, self._internal_sql, self._query_deadline = (
             engine.connection,
             engine.internal_sql,
             engine.deadline,
         )
         self._feed_store, self._settings_planner = (
-            FeedStore(engine.connection, engine.internal_sql),
+            ChangeFeedStore(engine.connection, engine.internal_sql),
             FeedSettingsPlanner(engine.internal_sql),
         )
         engine.tracer.change_counter = self._feed_store
         engine.extension_handlers_by_sql[ALTER_FEED_SQL] = self._create_settings_change_job
-        self._buffer = ChangeBuffer(Path(engine.path).parent)
+        self._change_buffer = ChangeBuffer(Path(engine.path).parent)
         self._preupdate_hook_error: Exception | None = None
         self._transaction_id = b""
         self._feed_settings = _EMPTY_FEED_SETTINGS
-        self._row_correctors_by_table: dict[str, PreupdateRowCorrector] = {}
+        self._preupdate_correctors_by_table: dict[str, PreupdateRowCorrector] = {}
         self._inserted_row_to_reread: tuple[PreupdateRowCorrector, Row, int] | None = None
         self._schema_version: int | None = None
         self._has_sqlite_hooks = False
@@ -92,23 +92,23 @@ class ChangeRecorder(EngineExtension):
             raise self._preupdate_hook_error
         if self._inserted_row_to_reread is not None:
             self._read_back_last_insert()
-        if self._buffer:
+        if self._change_buffer:
             self._transaction_id = self._transaction_id or machine.current_machine.secure_random_bytes(
                 TRANSACTION_ID_BYTES
             )
             self._feed_store.append(
                 self._transaction_id, self._iter_record_parts_within_deadline(), self._feed_settings
             )
-            self._buffer.clear()
+            self._change_buffer.clear()
 
     def after_rollback(self) -> None:
         """Forget the pending changes, because their statements were rolled back."""
         self._preupdate_hook_error = self._inserted_row_to_reread = None
-        self._buffer.clear()
+        self._change_buffer.clear()
 
     def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the feed is on and the statement changes the schema."""
-        return self.needs_write_hooks and first_word(sql) in SCHEMA_KEYWORDS
+        return self.needs_write_hooks and first_word(sql) in DDL_KEYWORDS
 
     @contextlib.contextmanager
     def wrap_statement(self, sql: str) -> Generator[None]:
@@ -126,11 +126,11 @@ class ChangeRecorder(EngineExtension):
             self._feed_store.write_settings(settings)
         self._apply_settings(settings, self._internal_sql.select_integer(SCHEMA_VERSION_SQL))
         for entry in entries:
-            self._buffer.add(entry)
+            self._change_buffer.add(entry)
             if entry.old is None and entry.new is not None:
                 self._record_existing_rows(entry.new)
 
-    def _create_settings_change_job(self, statement: Statement) -> TransactionJob:
+    def _create_settings_change_job(self, statement: Statement) -> TransactionCallback:
         try:
             alteration = msgspec.json.decode(str(*statement.params[:1]), type=FeedSettingsChange)
         except msgspec.DecodeError as error:
@@ -156,20 +156,20 @@ class ChangeRecorder(EngineExtension):
         self._feed_store.append(transaction, [], settings, limits.DATABASE_BYTES)
         self._feed_store.write_settings(settings)
         for gap in gaps:
-            self._buffer.add(gap)
+            self._change_buffer.add(gap)
         # Even an empty row matters. A restore to an earlier state removes it, and so invalidates later snapshots.
-        parts = self._buffer.parts() if gaps else [(b"", False)]
+        parts = self._change_buffer.parts() if gaps else [(b"", False)]
         self._feed_store.append(transaction, parts, settings, limits.DATABASE_BYTES)
-        self._buffer.clear()
+        self._change_buffer.clear()
 
     def _iter_record_parts_within_deadline(self) -> Iterator[tuple[bytes, bool]]:
         """Yield the buffered parts of change records, and raise if the query times out meanwhile.
 
         SQLite itself checks the timeout only during long statements.
         """
-        for number, part in enumerate(self._buffer.parts()):
+        for number, part in enumerate(self._change_buffer.parts()):
             if number:
-                self._deadline.check(machine.boottime())
+                self._query_deadline.check(machine.boottime())
             yield part
 
     def _record_existing_rows(self, table: FeedTable) -> None:
@@ -178,9 +178,9 @@ class ChangeRecorder(EngineExtension):
             for row in self._connection.execute(
                 f"SELECT * FROM {quote_identifier(table.name)}", can_cache=False
             ):
-                self._buffer.add(RowChangeEntry(None, row), table)
+                self._change_buffer.add(RowChangeEntry(None, row), table)
         except UnicodeDecodeError:
-            raise _invalid_text_error(table) from None
+            raise _invalid_utf8_error(table) from None
 
     def _apply_settings(self, settings: FeedSettings, schema_version: int) -> None:
         is_on, connection = bool(settings.tables or settings.absent), self._connection
@@ -191,8 +191,8 @@ class ChangeRecorder(EngineExtension):
             # This expires the compiled statements. Without a hook, SQLite compiles DELETE to clear a table at once.
             connection.set_authorizer(connection.authorizer)
             self._has_sqlite_hooks = is_on
-        known = {one.table.sql: one for one in self._row_correctors_by_table.values()}
-        self._row_correctors_by_table = {
+        known = {one.table.sql: one for one in self._preupdate_correctors_by_table.values()}
+        self._preupdate_correctors_by_table = {
             one.name: known.get(one.sql) or PreupdateRowCorrector(one, self._internal_sql)
             for one in settings.tables
         }
@@ -203,20 +203,20 @@ class ChangeRecorder(EngineExtension):
 
         The hook cannot fail its statement, so any error is saved, and `after_write` raises it.
         """
-        recorded = self._row_correctors_by_table.get(update.table_name)
+        recorded = self._preupdate_correctors_by_table.get(update.table_name)
         if recorded is None or self._preupdate_hook_error is not None or update.database_name != "main":
             return
         try:
             self._read_back_last_insert()
             old, new = cast("Row | None", update.old), cast("Row | None", update.new)
-            if old is None and new is not None and recorded.may_lack_defaults(new):
+            if old is None and new is not None and recorded.may_lack_column_defaults(new):
                 self._inserted_row_to_reread = recorded, new, update.rowid_new
             else:
-                self._buffer.add(
+                self._change_buffer.add(
                     RowChangeEntry(recorded.correct_row(old), recorded.correct_row(new)), recorded.table
                 )
         except UnicodeDecodeError:
-            self._preupdate_hook_error = _invalid_text_error(recorded.table)
+            self._preupdate_hook_error = _invalid_utf8_error(recorded.table)
         except Exception as error:  # noqa: BLE001 - raised by `after_write`
             self._preupdate_hook_error = error
 
@@ -224,7 +224,7 @@ class ChangeRecorder(EngineExtension):
         """Read back and record the last inserted row, if the preupdate hook may have omitted its column defaults."""
         if self._inserted_row_to_reread is not None:
             table, row, rowid = self._inserted_row_to_reread
-            self._buffer.add(RowChangeEntry(None, table.read_stored_row(row, rowid)), table.table)
+            self._change_buffer.add(RowChangeEntry(None, table.read_stored_row(row, rowid)), table.table)
             self._inserted_row_to_reread = None
 
     def _has_pending_changes(self) -> bool:
@@ -233,13 +233,13 @@ class ChangeRecorder(EngineExtension):
         This is a commit hook, so True rolls the transaction back.
         """
         return (
-            bool(self._buffer)
+            bool(self._change_buffer)
             or self._preupdate_hook_error is not None
             or self._inserted_row_to_reread is not None
         )
 
 
-def _invalid_text_error(table: FeedTable) -> NotAllowed:
+def _invalid_utf8_error(table: FeedTable) -> NotAllowed:
     return NotAllowed(
         f"text that is not valid UTF-8 in the change feed of table {table.name!r}",
         "Store such values as BLOB. To repair existing rows, call `disable_changes()` first.",

@@ -7,11 +7,11 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Row
-from raylite.actors.sqlite.internal_sql import InternalSql, add_secret_cache_comment
+from raylite.actors.sqlite.internal_sql import InternalSqlRunner, mark_as_cacheable_internal_sql
 from raylite.policies.features.feed import FeedTable
 from raylite.policies.sql.tokens import quote_identifier
 
-_ROWID_NAMES: Final = ("_rowid_", "rowid", "oid")
+_ROWID_COLUMN_ALIASES: Final = ("_rowid_", "rowid", "oid")
 
 
 class PreupdateRowCorrector:
@@ -27,7 +27,7 @@ class PreupdateRowCorrector:
       copies b's records.
     """
 
-    def __init__(self, table: FeedTable, internal: InternalSql) -> None:
+    def __init__(self, table: FeedTable, internal: InternalSqlRunner) -> None:
         self.table, self._internal_sql = table, internal
         self._real_affinity_column_indexes: list[int] = []
         self._last_column_with_default = 0
@@ -46,7 +46,7 @@ class PreupdateRowCorrector:
                 values[index] = float(value)
         return tuple(values)
 
-    def may_lack_defaults(self, inserted: Row) -> bool:
+    def may_lack_column_defaults(self, inserted: Row) -> bool:
         """Return whether the preupdate hook may have reported NULL in place of a column default of an inserted row."""
         return (
             inserted[-1] is None
@@ -78,10 +78,10 @@ class PreupdateRowCorrector:
             ]
         else:
             taken = {column.lower() for column in table.columns}
-            terms = [f"{one} = ?" for one in _ROWID_NAMES if one not in taken][:1]
+            terms = [f"{one} = ?" for one in _ROWID_COLUMN_ALIASES if one not in taken][:1]
         if terms:  # the running statement may be halfway through updating the indexes
             source = f"{quote_identifier(table.name)} NOT INDEXED"
-            self._select_row_sql = add_secret_cache_comment(
+            self._select_row_sql = mark_as_cacheable_internal_sql(
                 f"SELECT * FROM {source} WHERE {' AND '.join(terms)}"
             )
 

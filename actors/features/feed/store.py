@@ -11,8 +11,8 @@ import msgspec
 
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
-from raylite.actors.sqlite.internal_sql import InternalSql, add_secret_cache_comment
+from raylite.actors.sqlite.connection import enforces_foreign_keys, set_foreign_key_enforcement
+from raylite.actors.sqlite.internal_sql import InternalSqlRunner, mark_as_cacheable_internal_sql
 from raylite.policies import limits
 from raylite.policies.features.feed import (
     CHANGES_TABLE,
@@ -34,13 +34,15 @@ _CREATE_TABLES_SQL: Final = f"""
 _FEED_EXISTS_SQL: Final = f"SELECT 1 FROM sqlite_schema WHERE name = '{SETTINGS_TABLE}'"
 _READ_SETTINGS_SQL: Final = f"SELECT settings FROM {SETTINGS_TABLE}"
 _WRITE_SETTINGS_SQL: Final = f"UPDATE {SETTINGS_TABLE} SET settings = ?"
-_FEED_POSITION_RANGE_SQL: Final = add_secret_cache_comment(f"""
+_FEED_POSITION_RANGE_SQL: Final = mark_as_cacheable_internal_sql(f"""
     SELECT anchor, (SELECT max(position) FROM {CHANGES_TABLE}),
         (SELECT time_us FROM {CHANGES_TABLE} WHERE position > anchor ORDER BY position LIMIT 1)
     FROM (SELECT min(position) AS anchor FROM {CHANGES_TABLE})
 """)
-_APPEND_CHANGE_SQL: Final = add_secret_cache_comment(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
-_LAST_TRIMMABLE_ROW_SQL: Final = add_secret_cache_comment(f"""
+_APPEND_CHANGE_SQL: Final = mark_as_cacheable_internal_sql(
+    f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)"
+)
+_LAST_TRIMMABLE_ROW_SQL: Final = mark_as_cacheable_internal_sql(f"""
     SELECT position FROM {CHANGES_TABLE} WHERE length(body) > 0 AND position < coalesce((
         SELECT min(position) FROM {CHANGES_TABLE}
         WHERE body IS NOT NULL AND (
@@ -48,7 +50,7 @@ _LAST_TRIMMABLE_ROW_SQL: Final = add_secret_cache_comment(f"""
         )
     ), 1e19) ORDER BY position DESC LIMIT 1
 """)
-_RETENTION_TO_TRIM_SLACK_RATIO: Final = 16
+_RETENTION_SLACK_DIVISOR: Final = 16
 _MAX_SECONDS_PAST_RETENTION: Final = 60.0
 """The longest time that a change may outlive the feed's retention period.
 
@@ -56,7 +58,7 @@ This slack makes trimming run in batches, so most writes do not pay for it.
 """
 
 
-class FeedStore:
+class ChangeFeedStore:
     """Reads and writes the change feed's tables.
 
     Every write must run inside a transaction. The methods raise APSW's errors.
@@ -67,7 +69,7 @@ class FeedStore:
     The feed's own writes do not show in `changes`, `total_changes` or the connection's last rowid.
     """
 
-    def __init__(self, connection: Connection, internal: InternalSql) -> None:
+    def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
         self._connection, self._internal_sql = connection, internal
         self._feed_table_change_count = self._last_user_change_count = 0
         self._total_changes_after_feed_write = -1
@@ -130,14 +132,12 @@ class FeedStore:
                 self._internal_sql.execute_with_params(
                     _APPEND_CHANGE_SQL, head, transaction, now_us, continues, body
                 )
-            slack_seconds = min(
-                settings.keep_seconds / _RETENTION_TO_TRIM_SLACK_RATIO, _MAX_SECONDS_PAST_RETENTION
-            )
+            slack_seconds = min(settings.keep_seconds / _RETENTION_SLACK_DIVISOR, _MAX_SECONDS_PAST_RETENTION)
             expired_us = now_us - settings.keep_seconds * 1e6
             is_old = oldest_us is not None and oldest_us < expired_us - slack_seconds * 1e6
             if is_old or head - anchor > settings.keep_bytes:
                 slack_bytes = min(
-                    settings.keep_bytes // _RETENTION_TO_TRIM_SLACK_RATIO, limits.FEED_RECORD_BYTES
+                    settings.keep_bytes // _RETENTION_SLACK_DIVISOR, limits.MAX_CHANGE_FEED_ROW_BYTES
                 )
                 furthest = anchor + head - start + trim_bytes
                 self._trim_oldest_rows(
@@ -156,7 +156,7 @@ class FeedStore:
         ):
             # A user's table can reference the feed. Its actions and triggers must not run without the authorizer.
             enforced = enforces_foreign_keys(self._connection)
-            enforce_foreign_keys(self._connection, False)
+            set_foreign_key_enforcement(self._connection, False)
             try:
                 self._internal_sql.execute_with_params(
                     f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor
@@ -165,7 +165,7 @@ class FeedStore:
                     f"UPDATE {CHANGES_TABLE} SET body = NULL WHERE position = ?", anchor
                 )
             finally:
-                enforce_foreign_keys(self._connection, enforced)
+                set_foreign_key_enforcement(self._connection, enforced)
 
     @contextlib.contextmanager
     def _hide_from_change_counters(self) -> Generator[None]:
@@ -182,7 +182,7 @@ class FeedStore:
             self._feed_table_change_count += self._total_changes_after_feed_write - total
 
 
-def remove_feed(connection: Connection) -> None:
+def drop_change_feed_tables(connection: Connection) -> None:
     """Erase the change feed's tables, if any, from a private copy of a database.
 
     If SQLite fails, APSW's exception is raised unchanged.

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import apsw
 from msgspec.structs import replace
 
-from raylite.actors.sqlite.internal_sql import InternalSql
+from raylite.actors.sqlite.internal_sql import InternalSqlRunner
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError, StatementError
 from raylite.policies.features.feed import (
@@ -21,7 +21,7 @@ from raylite.policies.features.feed import (
 )
 from raylite.policies.features.vectors import is_vector_index_object
 
-_TABLE_XINFO_VIRTUAL_COLUMN: Final = 2
+_XINFO_VIRTUAL_GENERATED_CODE: Final = 2
 """The value of `hidden` in `PRAGMA table_xinfo` for a VIRTUAL generated column."""
 _RESERVED_TABLE_PREFIXES: Final = (b"sqlite_", b"_raylite_")
 _TABLE_DEFINITION_SQL: Final = (
@@ -45,7 +45,7 @@ class TableRename(NamedTuple):
 class FeedSettingsPlanner:
     """Computes the change feed's settings after a schema change or a request to alter the feed. It writes nothing."""
 
-    def __init__(self, internal: InternalSql) -> None:
+    def __init__(self, internal: InternalSqlRunner) -> None:
         self._internal_sql = internal
 
     def table_names(self) -> set[str]:
@@ -65,7 +65,7 @@ class FeedSettingsPlanner:
         disabled = {casefold_table_name(name): name for name in settings.disabled}
         gaps = []
         for name in alteration.enable:
-            table = tables[casefold_table_name(name)] = self._require_recordable_table(name)
+            table = tables[casefold_table_name(name)] = self._require_feed_eligible_table(name)
             if disabled.pop(casefold_table_name(name), None) is not None:
                 gaps.append(RecordingGapEntry(table.name))
         for name in alteration.disable:
@@ -103,7 +103,7 @@ class FeedSettingsPlanner:
         entries, absent = [], [*settings.absent]
         for old in settings.tables:
             is_renamed = rename is not None and rename.old_name == old.name
-            new = self._describe_table(rename.new_name if rename and is_renamed else old.name, old)
+            new = self._read_table_definition(rename.new_name if rename and is_renamed else old.name, old)
             if new is None or is_renamed:
                 absent.append(old.name)
             if new is not None:
@@ -111,7 +111,10 @@ class FeedSettingsPlanner:
             if new is None or (new.name, new.columns) != (old.name, old.columns):
                 entries.append(SchemaChangeEntry(old, new, sql))
         for name in settings.absent:
-            if casefold_table_name(name) not in tables and (new := self._describe_table(name)) is not None:
+            if (
+                casefold_table_name(name) not in tables
+                and (new := self._read_table_definition(name)) is not None
+            ):
                 tables[casefold_table_name(name)] = new
                 entries.append(SchemaChangeEntry(None, new, sql))
         followed = replace(
@@ -122,12 +125,12 @@ class FeedSettingsPlanner:
         )
         return followed, entries
 
-    def _require_recordable_table(self, name: str) -> FeedTable:
+    def _require_feed_eligible_table(self, name: str) -> FeedTable:
         if casefold_table_name(name).startswith(_RESERVED_TABLE_PREFIXES) or is_vector_index_object(name):
             raise NotAllowed(
                 f"a change feed of the internal table {name!r}", "Choose one of your own tables."
             )
-        if (table := self._describe_table(name)) is not None:
+        if (table := self._read_table_definition(name)) is not None:
             return table
         if (kind := self._table_kind(name)) is None:
             raise StatementError(f"no such table: {name}")
@@ -136,7 +139,7 @@ class FeedSettingsPlanner:
             "Choose the ordinary table that holds the data.",
         )
 
-    def _describe_table(self, name: str, known: FeedTable | None = None) -> FeedTable | None:
+    def _read_table_definition(self, name: str, known: FeedTable | None = None) -> FeedTable | None:
         """Return the definition of the ordinary table with this name, or None. Reuse `known` if it is still current."""
         found = self._internal_sql.execute_with_params(_TABLE_DEFINITION_SQL, name)
         if not found or found[0][1] != "table":
@@ -149,7 +152,7 @@ class FeedSettingsPlanner:
         columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
         for _, column, *_, hidden in columns:
             if (
-                hidden == _TABLE_XINFO_VIRTUAL_COLUMN
+                hidden == _XINFO_VIRTUAL_GENERATED_CODE
             ):  # APSW cannot read the rows of such a table in the preupdate hook
                 raise NotAllowed(
                     f"the VIRTUAL generated column {column!r} in the change feed of table {name!r}",

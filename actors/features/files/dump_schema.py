@@ -14,7 +14,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
-from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSql
+from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSqlRunner
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
 from raylite.policies.features.vector_guard import check_vector_object_access
@@ -41,28 +41,28 @@ _BAD_DUMP_ERRORS: Final = (apsw.SQLError, apsw.CorruptError, apsw.ConstraintErro
 class DumpSchemaRestorer:
     """Carries out the statements of one SQL dump that restore virtual tables and SQLite's own tables."""
 
-    def __init__(self, connection: Connection, internal: InternalSql) -> None:
+    def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
         self._connection, self._internal_sql = connection, internal
         self._pending_virtual_tables: list[tuple[str, str]] = []
         self._virtual_table_sql_bytes = 0
-        self._last_declared_virtual_table: str | None = None
+        self._last_queued_virtual_table: str | None = None
 
     def intercept_statement(self, word: str, sql: str) -> bool:
         """Handle a dump's statement in place of SQLite, if it restores a virtual table or one of SQLite's own tables.
 
         Return False if SQLite must run it. `word` is its first keyword.
         """
-        if self._last_declared_virtual_table is not None:
+        if self._last_queued_virtual_table is not None:
             # Python's iterdump lists a virtual table's rows, although the shadow tables that follow contain them.
-            if word == "INSERT" and _first_words(sql, 3) == [
+            if word == "INSERT" and _first_sql_tokens(sql, 3) == [
                 "INSERT",
                 "INTO",
-                self._last_declared_virtual_table.upper(),
+                self._last_queued_virtual_table.upper(),
             ]:
                 return True
-            self._last_declared_virtual_table = None
+            self._last_queued_virtual_table = None
         if word == "INSERT" and (found := _INSERT_INTO_SCHEMA_PATTERN.match(sql)):
-            self._declare_virtual_table(sql[found.end() - 1 :])
+            self._queue_virtual_table(sql[found.end() - 1 :])
             return True
         if word == "CREATE" and (found := _CREATE_SQLITE_TABLE_PATTERN.match(sql)):
             if found[1].lower() != "sequence":
@@ -100,7 +100,7 @@ class DumpSchemaRestorer:
             if verdict != "ok":
                 raise StatementError(f"cannot restore the virtual table {name!r}: {verdict!s}")
 
-    def _declare_virtual_table(self, row: str) -> None:
+    def _queue_virtual_table(self, row: str) -> None:
         """Remember the virtual table that a row for `sqlite_schema` describes."""
         found = list(islice(tokens(row), _MAX_SCHEMA_INSERT_TOKENS))
         shape = " ".join("?" if one.kind is TokenKind.STRING else one.text.lower() for one in found)
@@ -113,7 +113,7 @@ class DumpSchemaRestorer:
                     what = "the size of the file's virtual table definitions"
                     raise LimitExceeded(what, self._virtual_table_sql_bytes, limits.SCRIPT_BYTES, "bytes")
                 self._pending_virtual_tables.append((name, sql))
-                self._last_declared_virtual_table = name
+                self._last_queued_virtual_table = name
                 return
         raise NotAllowed(
             "changing the table sqlite_schema",
@@ -152,5 +152,5 @@ def _creates_virtual_table(sql: str, name: str) -> bool:
     )
 
 
-def _first_words(sql: str, count: int) -> list[str]:
+def _first_sql_tokens(sql: str, count: int) -> list[str]:
     return [unquote_token(one).upper() for one in islice(tokens(sql), count)]

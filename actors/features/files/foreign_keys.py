@@ -13,14 +13,14 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.connection import enforce_foreign_keys
-from raylite.actors.sqlite.internal_sql import InternalSql
+from raylite.actors.sqlite.connection import set_foreign_key_enforcement
+from raylite.actors.sqlite.internal_sql import InternalSqlRunner
 from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS_PRAGMA
 from raylite.policies.errors import ConstraintError
 from raylite.policies.sql.tokens import quote_identifier
 
 _INSERT_KEYWORDS: Final = ("INSERT", "REPLACE")
-_WRITE_ACTIONS: Final = frozenset(
+_AUTHORIZER_WRITE_ACTIONS: Final = frozenset(
     (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE, apsw.SQLITE_DROP_TABLE)
 )
 _TABLE_NAMES_SQL: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
@@ -36,22 +36,28 @@ class ImportForeignKeyChecker:
     The constructor's `run` argument executes one statement.
     """
 
-    def __init__(self, connection: Connection, internal: InternalSql, run: Callable[[str], None]) -> None:
+    def __init__(
+        self, connection: Connection, internal: InternalSqlRunner, run: Callable[[str], None]
+    ) -> None:
         self._connection, self._internal_sql, self._run_statement = connection, internal, run
         self._is_enforcing = True
-        self._is_off_until_commit = self._file_has_disabled_foreign_keys = self._needs_violation_check = False
+        self._is_enforcement_off_until_commit = self._file_has_disabled_foreign_keys = (
+            self._needs_violation_check
+        ) = False
         self._tables_before_import: set[str] = set()
         self._changed_tables: set[str] = set()
         # About the current statement:
-        self._is_statement_compiled = self._statement_only_inserts = self._is_off_for_statement = False
-        self._dropped_table: str | None = None
+        self._is_statement_compiled = self._statement_only_inserts = (
+            self._is_enforcement_off_for_statement
+        ) = False
+        self._table_dropped_by_statement: str | None = None
 
     def start_deferring_violations(self) -> None:
         """Start deferring foreign key violations until the end of the import. The transaction must be open."""
         self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=ON")
         self._tables_before_import = self._read_table_names()
 
-    def apply_pragma(self, *, on: bool, in_transaction: bool) -> None:
+    def apply_foreign_keys_pragma(self, *, on: bool, in_transaction: bool) -> None:
         """Apply `PRAGMA foreign_keys`. `in_transaction` is True between the file's own BEGIN and COMMIT."""
         self._file_has_disabled_foreign_keys |= not on
         if on == self._is_enforcing:
@@ -63,7 +69,7 @@ class ImportForeignKeyChecker:
             self.resume_enforcement()
         else:
             # SQLite would ignore OFF here, and a table rebuild would delete the child rows. Honour it until COMMIT.
-            self._is_off_until_commit = True
+            self._is_enforcement_off_until_commit = True
             self._set_enforcement(False)
 
     def resume_enforcement(self) -> None:
@@ -71,8 +77,8 @@ class ImportForeignKeyChecker:
 
         SQLite would have ignored that PRAGMA and left no orphan, so the rows are checked later.
         """
-        if self._is_off_until_commit:
-            self._is_off_until_commit, self._needs_violation_check = False, True
+        if self._is_enforcement_off_until_commit:
+            self._is_enforcement_off_until_commit, self._needs_violation_check = False, True
             self._set_enforcement(True)
 
     def run(self, word: str, sql: str) -> None:
@@ -80,7 +86,7 @@ class ImportForeignKeyChecker:
 
         `word` is the statement's first keyword.
         """
-        self._is_statement_compiled, self._statement_only_inserts, self._dropped_table = (
+        self._is_statement_compiled, self._statement_only_inserts, self._table_dropped_by_statement = (
             False,
             word in _INSERT_KEYWORDS,
             None,
@@ -91,12 +97,12 @@ class ImportForeignKeyChecker:
             # SQLite cannot compile an INSERT before the parent table and its unique index exist.
             if self._is_statement_compiled or word not in _INSERT_KEYWORDS or not self._is_enforcing:
                 raise
-            self._switch_off_for_statement()
+            self._skip_enforcement_for_statement()
             self._run_statement(sql)
         finally:
-            if self._is_off_for_statement:
-                self._is_off_for_statement = False
-                enforce_foreign_keys(self._connection, True)
+            if self._is_enforcement_off_for_statement:
+                self._is_enforcement_off_for_statement = False
+                set_foreign_key_enforcement(self._connection, True)
         if self._is_enforcing and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
             self._needs_violation_check = True
             self._internal_sql.execute(
@@ -105,11 +111,11 @@ class ImportForeignKeyChecker:
 
     def record_authorizer_action(self, action: int, first: str | None, second: str | None) -> None:
         """Record which table an authorizer action changes, including the actions of triggers and foreign keys."""
-        if action in _WRITE_ACTIONS:
+        if action in _AUTHORIZER_WRITE_ACTIONS:
             self._changed_tables.add((first or "").lower())
             self._statement_only_inserts &= action == apsw.SQLITE_INSERT
             if action == apsw.SQLITE_DROP_TABLE:
-                self._dropped_table = first
+                self._table_dropped_by_statement = first
         elif action == apsw.SQLITE_ALTER_TABLE:
             self._changed_tables.add((second or "").lower())
 
@@ -119,12 +125,12 @@ class ImportForeignKeyChecker:
         That check is `PRAGMA foreign_key_check` on the affected tables, before the commit.
         """
         self._is_statement_compiled = True
-        if not self._is_enforcing or self._is_off_for_statement:
+        if not self._is_enforcing or self._is_enforcement_off_for_statement:
             return
         # A statement without actions gains nothing from the counter once the rows must be checked anyway.
         is_covered_by_check = self._statement_only_inserts and self._needs_violation_check
-        if is_covered_by_check or (self._is_table_rebuild() and not cursor.is_explain):
-            self._switch_off_for_statement()
+        if is_covered_by_check or (self._drops_parent_table_for_rebuild() and not cursor.is_explain):
+            self._skip_enforcement_for_statement()
 
     def check_changed_tables(self) -> None:
         """Raise `ConstraintError` if a table that the import affected violates a foreign key.
@@ -136,7 +142,7 @@ class ImportForeignKeyChecker:
         changed = self._changed_tables | (self._read_table_names() - self._tables_before_import)
         children = {
             child
-            for child, parent in self._read_child_parent_pairs()
+            for child, parent in self._read_child_and_parent_tables()
             if {child.lower(), parent.lower()} & changed
         }
         for child in sorted(children):
@@ -149,28 +155,28 @@ class ImportForeignKeyChecker:
                 raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
         self._needs_violation_check = False
 
-    def _is_table_rebuild(self) -> bool:
+    def _drops_parent_table_for_rebuild(self) -> bool:
         """Return whether the statement drops a parent table, in a file that has switched foreign keys off before.
 
         The Drizzle ORM switches them on again after the first of several rebuilds, and the later ones would delete
         their child rows. A drop that is no rebuild leaves orphans, and fails the check.
         """
-        if self._dropped_table is None or not self._file_has_disabled_foreign_keys:
+        if self._table_dropped_by_statement is None or not self._file_has_disabled_foreign_keys:
             return False
-        return self._dropped_table.lower() in {
-            parent.lower() for _, parent in self._read_child_parent_pairs()
+        return self._table_dropped_by_statement.lower() in {
+            parent.lower() for _, parent in self._read_child_and_parent_tables()
         }
 
-    def _switch_off_for_statement(self) -> None:
+    def _skip_enforcement_for_statement(self) -> None:
         """Run the current statement without foreign keys. SQLite compiles it again."""
-        self._is_off_for_statement = self._needs_violation_check = True
-        enforce_foreign_keys(self._connection, False)
+        self._is_enforcement_off_for_statement = self._needs_violation_check = True
+        set_foreign_key_enforcement(self._connection, False)
 
     def _set_enforcement(self, on: bool) -> None:
         self._is_enforcing = on
-        enforce_foreign_keys(self._connection, on)
+        set_foreign_key_enforcement(self._connection, on)
 
-    def _read_child_parent_pairs(self) -> list[tuple[str, str]]:
+    def _read_child_and_parent_tables(self) -> list[tuple[str, str]]:
         return [
             (str(child), str(parent))
             for child, parent in self._internal_sql.execute(_FOREIGN_KEY_REFERENCES_SQL)

@@ -6,16 +6,16 @@ import apsw
 
 from raylite.actors.features.vectors import vec1
 from raylite.actors.sqlite.apsw_types import typed_connection
-from raylite.actors.sqlite.connection import load_regexp
-from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.connection import load_regexp_extension
+from raylite.actors.sqlite.functions import register_sql_functions
 
 
-def register_schema_sql_functions(connection: apsw.Connection) -> None:
+def register_functions_used_in_schemas(connection: apsw.Connection) -> None:
     """Register the SQL functions that a schema's constraints and indexes may call.
 
     This is for a connection to a file that is being imported or exported. The virtual tables of the vec1
     extension stay unavailable.
     """
-    add_functions(typed_connection(connection))
-    load_regexp(connection)
+    register_sql_functions(typed_connection(connection))
+    load_regexp_extension(connection)
     vec1.add_scalar_functions(connection)

@@ -15,9 +15,9 @@ from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.files.transfers import BookmarkedSnapshot, ExportRequestHandler, OpenTransfers
 from raylite.actors.platform import threads
 from raylite.actors.platform.stop import CancellationToken
-from raylite.actors.storage.spool import Spool, SpoolFile
+from raylite.actors.storage.spool import ImportExportTempFile, ImportExportTempFolder
 from raylite.actors.stream.connection import Connection
-from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob, JobRunner
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
@@ -41,10 +41,12 @@ from raylite.policies.features.transfer import (
 class FileImport:
     """One uploaded file to import. It is applied at most once, and accepts no more data once it is being applied."""
 
-    def __init__(self, database: str, kind: TransferFormat, size: int, file: SpoolFile) -> None:
+    def __init__(self, database: str, kind: TransferFormat, size: int, file: ImportExportTempFile) -> None:
         self.database_id, self.file_format, self.size_bytes, self.file = database, kind, size, file
-        self.stop_signal = CancellationToken(limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
-        self.load_state = FileLoadState(file.path, kind, self.stop_signal.raise_if_cancelled_or_expired)
+        self.cancellation_token = CancellationToken(limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
+        self.load_state = FileLoadState(
+            file.path, kind, self.cancellation_token.raise_if_cancelled_or_expired
+        )
         self.has_started = False
         self.finished_event = asyncio.Event()
 
@@ -61,11 +63,13 @@ class FileImport:
                 "this import has already been started by an earlier request",
             )
         self.has_started = True
-        self.stop_signal = CancellationToken(min(request.seconds, limits.IMPORT_EXPORT_TIMEOUT_SECONDS))
+        self.cancellation_token = CancellationToken(
+            min(request.seconds, limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
+        )
         self.load_state = FileLoadState(
             self.file.path,
             self.file_format,
-            self.stop_signal.raise_if_cancelled_or_expired,
+            self.cancellation_token.raise_if_cancelled_or_expired,
             request.name,
             request.returns_statement_results,
         )
@@ -87,7 +91,9 @@ class FileImport:
     async def verify_digest(self, digest: str) -> None:
         """Raise `ParameterError` unless the stored file has the digest that the client computed."""
         if (
-            await threads.run_in_thread(self.file.digest, self.stop_signal.raise_if_cancelled_or_expired)
+            await threads.run_in_thread(
+                self.file.digest, self.cancellation_token.raise_if_cancelled_or_expired
+            )
             != digest
         ):
             raise ParameterError(
@@ -97,7 +103,7 @@ class FileImport:
 
     async def end(self) -> None:
         """Cancel the import, and wait until it has stopped if it was started."""
-        self.stop_signal.cancel()
+        self.cancellation_token.cancel()
         if self.has_started:
             await self.finished_event.wait()
 
@@ -109,9 +115,9 @@ class ImportJob(InternalWriteJob):
         super().__init__(seconds)
         self._load_state = load
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
+    def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         """Import the uploaded file into the database. After an error, the database is unchanged."""
-        return file.run_with_engine(
+        return file.run_on_write_connection(
             lambda engine: apply_uploaded_file(engine, self._load_state, seconds, refusal)
         )
 
@@ -119,8 +125,13 @@ class ImportJob(InternalWriteJob):
 class ImportRequestHandler:
     """Serves the import requests of one primary. A primary that is draining neither opens nor starts an import."""
 
-    def __init__(self, owner: str, region: str, spool: Spool, runner: JobRunner) -> None:
-        self._actor_name, self._region, self._file_spool, self._job_runner = owner, region, spool, runner
+    def __init__(self, owner: str, region: str, spool: ImportExportTempFolder, runner: JobRunner) -> None:
+        self._actor_name, self._region, self._upload_file_spool, self._job_runner = (
+            owner,
+            region,
+            spool,
+            runner,
+        )
         self._open_imports: OpenTransfers[FileImport] = OpenTransfers(owner)
         self.has_open_imports = self._open_imports.has_open_transfers
 
@@ -167,9 +178,11 @@ class ImportRequestHandler:
             )
         self._open_imports.reserve_slot()
         try:
-            async with self._job_runner.wait_until_open_and_track_query(request.database):
+            async with self._job_runner.track_query_once_primary_is_open(request.database):
                 file = await threads.run_in_thread(
-                    self._file_spool.create_file, request.file_bytes, discard=SpoolFile.remove
+                    self._upload_file_spool.create_file,
+                    request.file_bytes,
+                    discard=ImportExportTempFile.remove,
                 )
         except BaseException:  # including a cancellation
             self._open_imports.release_slot()
@@ -183,14 +196,14 @@ class ImportRequestHandler:
         upload.mark_started(request)
         disconnected: asyncio.Future[str] = connection.close_reason_future if connection else asyncio.Future()
         disconnected.add_done_callback(
-            lambda _: upload.stop_signal.cancel()
+            lambda _: upload.cancellation_token.cancel()
         )  # it would only delay other writes
         try:
             # A drain must wait for the checksum too, because the client already counts the import as started.
-            async with self._job_runner.wait_until_open_and_track_query(upload.database_id):
+            async with self._job_runner.track_query_once_primary_is_open(upload.database_id):
                 await upload.verify_digest(request.file_digest)
-            bookmark = await self._apply_file(
-                upload.database_id, upload.load_state, upload.stop_signal.seconds_left
+            bookmark = await self._apply_file_to_database(
+                upload.database_id, upload.load_state, upload.cancellation_token.seconds_left
             )
         finally:
             upload.finished_event.set()
@@ -198,10 +211,10 @@ class ImportRequestHandler:
         load = upload.load_state
         return ImportCommitted(
             bookmark, load.statement_count, self._actor_name, self._region,
-            load.changed_row_count, load.rows_read, load.last_row_id, load.database_bytes_after, load.results,
+            load.changed_row_count, load.rows_read, load.last_row_id, load.final_database_bytes, load.results,
         )  # fmt: skip
 
-    async def _apply_file(self, database: str, load: FileLoadState, seconds: float) -> str:
+    async def _apply_file_to_database(self, database: str, load: FileLoadState, seconds: float) -> str:
         """Apply a whole file to the database, and return the bookmark after it or raise the import's error.
 
         Either happens only once the database state that the import saw is committed by a quorum.
@@ -225,7 +238,7 @@ async def _wait_for_import_progress(upload: FileImport) -> ImportProgress:
     return ImportProgress(upload.load_state.applied_bytes)
 
 
-class PrimaryTransferHandler:
+class PrimaryImportExportHandler:
     """Serves the export and import requests of one primary.
 
     They queue like writes, and respond only with committed state.
@@ -235,34 +248,34 @@ class PrimaryTransferHandler:
         region: The primary's region.
     """
 
-    def __init__(self, name: str, region: str, spool: Spool, runner: JobRunner) -> None:
+    def __init__(self, name: str, region: str, spool: ImportExportTempFolder, runner: JobRunner) -> None:
         self._actor_name, self._job_runner = name, runner
-        self._exports = ExportRequestHandler(name, spool, self._take_export_snapshot)
-        self._imports = ImportRequestHandler(name, region, spool, runner)
+        self._export_handler = ExportRequestHandler(name, spool, self._take_export_snapshot)
+        self._import_handler = ImportRequestHandler(name, region, spool, runner)
 
     def handle_request(
         self, request: TransferRequest, connection: Connection | None
     ) -> Awaitable[TransferReply | None]:
         """Serve one request of an import or export. A running import is cancelled if its client's connection closes."""
-        if self._imports.is_import_request(request):
-            return self._imports.handle_request(request, connection)
+        if self._import_handler.is_import_request(request):
+            return self._import_handler.handle_request(request, connection)
         if isinstance(request, OpenExport | ReadExport | CloseTransfer):
-            return self._exports.handle_request(request)
+            return self._export_handler.handle_request(request)
         raise Unreachable(
             self._actor_name, "the primary no longer has this import", "Start the import again."
         )
 
     def has_open_transfers(self) -> bool:
         """Return whether any import or export is open."""
-        return self._exports.has_open_exports() or self._imports.has_open_imports()
+        return self._export_handler.has_open_exports() or self._import_handler.has_open_imports()
 
     async def stop(self) -> None:
         """End all imports and exports."""
-        await self._exports.stop()
-        await self._imports.stop()
+        await self._export_handler.stop()
+        await self._import_handler.stop()
 
     async def _take_export_snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
-        await self._job_runner.wait_until_open(limits.TRANSFER_PART_TIMEOUT_SECONDS)
+        await self._job_runner.wait_until_primary_is_open(limits.TRANSFER_PART_TIMEOUT_SECONDS)
         return await take_snapshot(self._job_runner, request.database, request.min_bookmark)
 
 
@@ -278,7 +291,7 @@ class _SnapshotJob(InternalWriteJob):
         super().__init__(limits.TRANSFER_PART_TIMEOUT_SECONDS, bookmark)
         self._cleanup_stack = cleanup
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
+    def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         snapshot, result = file.snapshot()
         self._cleanup_stack.callback(snapshot.close)
         self.snapshot = BookmarkedSnapshot(snapshot, result.position)

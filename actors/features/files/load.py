@@ -13,19 +13,19 @@ from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.files.sqlite_file import import_sqlite_file
 from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import SqlFileTransaction
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.authorizer import USE_SAVEPOINT_ADVICE, USE_TRANSACTION_ADVICE
 from raylite.actors.sqlite.connection import immutable_uri_and_flags
-from raylite.actors.sqlite.engine import Engine, TransactionJob
+from raylite.actors.sqlite.engine import Engine, TransactionCallback
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
 from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
-from raylite.policies.sql.splitting import FileStatement, file_statements
+from raylite.policies.sql.splitting import FileStatement, read_sql_file_statements
 
-_MAX_ERROR_CHARACTERS: Final = 400
+_MAX_ERROR_MESSAGE_CHARACTERS: Final = 400
 _COUNT_USER_OBJECTS_SQL: Final = (
     f"SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND {EXCLUDE_VECTOR_OBJECTS_SQL}"
 )
@@ -48,38 +48,40 @@ def apply_uploaded_file(
     elif load.file_format is TransferFormat.ROWS:
         error = _run_load_job(engine, load, partial(TableLoader(engine).run, load), seconds)
     else:
-        error = _load_sql(engine, load, seconds)
+        error = _load_sql_file(engine, load, seconds)
     if error is None:
-        load.database_bytes_after = engine.cached_size_bytes
+        load.final_database_bytes = engine.last_known_database_bytes
     return ExecutionResult([], True, error)
 
 
-def _run_load_job(engine: Engine, load: FileLoadState, job: TransactionJob, seconds: float) -> Error | None:
-    execution = engine.execute_job(
+def _run_load_job(
+    engine: Engine, load: FileLoadState, job: TransactionCallback, seconds: float
+) -> Error | None:
+    execution = engine.call_in_write_transaction(
         job, seconds, poll=load.raise_if_aborted, keeps_results=load.collects_statement_results
     )
     if execution.error is None:
         load.results = execution.results
         load.last_row_id = engine.tracer.last_row_id = engine.connection.last_insert_rowid()
-        engine.publish_change_counters()
+        engine.save_change_counters_for_readers()
     return execution.error
 
 
-def _load_sql(engine: Engine, load: FileLoadState, seconds: float) -> Error | None:
+def _load_sql_file(engine: Engine, load: FileLoadState, seconds: float) -> Error | None:
     counter, location = engine.tracer.change_counter, ""
     changes_before = counter.total_changes()
 
     def run_file() -> None:
         nonlocal location
         transaction = SqlFileTransaction(engine)
-        with engine.observe_compilation(transaction.authorize, transaction.on_statement_compiled):
+        with engine.observe_statement_compilation(transaction.authorize, transaction.on_statement_compiled):
             for statement in _read_statements(load):
                 location = f"line {statement.line} of"
                 _run_statement(engine, transaction, statement)
                 location, load.applied_bytes, load.statement_count = (
                     "",
-                    statement.file_end_offset,
-                    engine.tracer.job_statement_count,
+                    statement.end_byte_offset_in_file,
+                    engine.tracer.bulk_job_statement_count,
                 )
                 load.raise_if_aborted()
             location = "at the end of"
@@ -89,7 +91,7 @@ def _load_sql(engine: Engine, load: FileLoadState, seconds: float) -> Error | No
         return _add_error_location(error, f"{location} {load.file_name_in_errors}") if location else error
     load.changed_row_count, load.rows_read = (
         counter.total_changes() - changes_before,
-        engine.tracer.job_rows_scanned,
+        engine.tracer.bulk_job_rows_scanned,
     )
     return None
 
@@ -99,7 +101,7 @@ def _run_statement(engine: Engine, transaction: SqlFileTransaction, statement: F
     if statement.exceeds_sql_size_limit:
         connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, limits.FILE_INSERT_BYTES)
     try:
-        if sql := statement.sql[statement.keyword_offset :]:
+        if sql := statement.sql[statement.first_keyword_offset :]:
             transaction.execute(sql)
     finally:
         if statement.exceeds_sql_size_limit:
@@ -135,16 +137,18 @@ def open_immutable_database(path: Path) -> apsw.Connection:
 
 
 def _read_statements(load: FileLoadState) -> Iterator[FileStatement]:
-    with translate_file_errors(load.path), load.path.open("rb") as file:
-        yield from file_statements(file, load.file_name_in_errors)
+    with translate_temp_file_os_errors(load.path), load.path.open("rb") as file:
+        yield from read_sql_file_statements(file, load.file_name_in_errors)
 
 
 def _add_error_location(error: Error, where: str) -> Error:
     """Prefix a statement's error with its line in the file."""
     if isinstance(error, StatementError):
         message = error.message
-        if len(message) > _MAX_ERROR_CHARACTERS:  # SQLite quotes a whole token, such as an unclosed string
-            message = f"{message[: _MAX_ERROR_CHARACTERS // 2]} ... {message[-_MAX_ERROR_CHARACTERS // 2 :]}"
+        if (
+            len(message) > _MAX_ERROR_MESSAGE_CHARACTERS
+        ):  # SQLite quotes a whole token, such as an unclosed string
+            message = f"{message[: _MAX_ERROR_MESSAGE_CHARACTERS // 2]} ... {message[-_MAX_ERROR_MESSAGE_CHARACTERS // 2 :]}"
         if "\N{NO-BREAK SPACE}" in message:
             message += ". The text has a no-break space (U+00A0), which SQLite reads as part of a name"
         return type(error)(f"{where}: {message}", error.code, error.offset)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raylite.policies.features.transfer import UNNAMED_FILE_LABEL, TransferFormat
+from raylite.policies.features.transfer import UNNAMED_IMPORT_FILE_DISPLAY_NAME, TransferFormat
 from raylite.policies.query import Rows
 
 
@@ -24,19 +24,19 @@ class FileLoadState:
         statement_count: The SQL statements that have run.
         changed_row_count, rows_read: The rows that were changed and read. Both are 0 for a SQLite file.
         last_row_id: The rowid of the last insert.
-        database_bytes_after: The size of the database in bytes.
+        final_database_bytes: The size of the database in bytes.
         results: The results of the statements, within `limits.FILE_RESULT_STATEMENTS`.
     """
 
     path: Path
     file_format: TransferFormat
     raise_if_aborted: Callable[[], None]
-    file_name_in_errors: str = UNNAMED_FILE_LABEL
+    file_name_in_errors: str = UNNAMED_IMPORT_FILE_DISPLAY_NAME
     collects_statement_results: bool = False
     applied_bytes: int = 0
     statement_count: int = 0
     changed_row_count: int = 0
     rows_read: int = 0
     last_row_id: int = 0
-    database_bytes_after: int = 0
+    final_database_bytes: int = 0
     results: list[Rows] = field(default_factory=list)

@@ -6,14 +6,14 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.features.feed.store import remove_feed
-from raylite.actors.features.files.functions import register_schema_sql_functions
+from raylite.actors.features.feed.store import drop_change_feed_tables
+from raylite.actors.features.files.functions import register_functions_used_in_schemas
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.vectors.files import (
-    check_schema_avoids_vec1,
+    check_schema_has_no_vector_index,
     replace_indexes_with_rebuild_requests,
 )
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -28,7 +28,7 @@ _IMPORT_AS_DUMP_ADVICE: Final = "Dump the file as SQL with `sqlite3 FILE .dump`,
 CORRUPT_FILE_ADVICE: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
 _HEADER_RESERVED_BYTES_OFFSET: Final = 20
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
-_CONSTRAINT_MESSAGE_PREFIXES: Final = ("CHECK constraint failed", "NULL value in")
+_CONSTRAINT_VIOLATION_PREFIXES: Final = ("CHECK constraint failed", "NULL value in")
 
 
 def import_sqlite_file(load: FileLoadState, engine: Engine) -> None:
@@ -64,7 +64,7 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
             stopped.append(error)
         return bool(stopped)
 
-    with translate_file_errors(load.path), load.path.open("rb") as file:
+    with translate_temp_file_os_errors(load.path), load.path.open("rb") as file:
         if file.read(_HEADER_RESERVED_BYTES_OFFSET + 1)[_HEADER_RESERVED_BYTES_OFFSET:] != b"\0":
             raise ParameterError(
                 "cannot import the SQLite file, because it reserves bytes in each page for an extension, "
@@ -74,14 +74,14 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
     source.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     source.set_progress_handler(check, _VM_STEPS_PER_PROGRESS_CALLBACK)
-    register_schema_sql_functions(source)
+    register_functions_used_in_schemas(source)
     try:
         _check_format_and_integrity(typed_connection(source))
-        remove_feed(
+        drop_change_feed_tables(
             typed_connection(source)
         )  # the writer trusts the feed's tables, so a file must not supply them
         replace_indexes_with_rebuild_requests(typed_connection(source))
-        check_schema_avoids_vec1(typed_connection(source))
+        check_schema_has_no_vector_index(typed_connection(source))
     except (apsw.CorruptError, apsw.NotADBError) as error:
         raise ParameterError(f"the SQLite file is corrupt: {error}", CORRUPT_FILE_ADVICE) from error
     except apsw.InterruptError:
@@ -102,7 +102,7 @@ def _check_format_and_integrity(source: Connection) -> None:
     if problems != ["ok"]:
         # SQLite puts several problems into one row, after a heading such as "*** in database main ***".
         lines = [line for row in problems for line in row.splitlines() if not line.startswith("***")]
-        if all(line.startswith(_CONSTRAINT_MESSAGE_PREFIXES) for line in lines):
+        if all(line.startswith(_CONSTRAINT_VIOLATION_PREFIXES) for line in lines):
             raise ParameterError(
                 f"the SQLite file has a row that violates a constraint of its table ({lines[0]})",
                 "Correct or delete the row. `sqlite3 FILE 'PRAGMA integrity_check'` lists all such violations.",

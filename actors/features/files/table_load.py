@@ -12,15 +12,15 @@ import msgspec
 
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.transfer_files import translate_file_errors
-from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
+from raylite.actors.sqlite.connection import enforces_foreign_keys, set_foreign_key_enforcement
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import result_code
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, ParameterError, StatementError
 from raylite.policies.features.table_load import (
     CHUNK_LENGTH_FIELD_BYTES,
-    STAGING_COMMITTED_MARKER,
+    STAGED_ROWS_LOADED_MARKER,
     RowChunk,
     StagedChunks,
     TableLoad,
@@ -29,7 +29,7 @@ from raylite.policies.features.vector_guard import check_not_vector_table
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import quote_identifier
 
-DecodedT = TypeVar("DecodedT")
+DecodedMessageT = TypeVar("DecodedMessageT")
 
 _MAX_ROWS_PER_INSERT: Final = 100
 _MAX_VALUES_PER_INSERT: Final = 2000
@@ -43,7 +43,9 @@ _TABLE_DEFINITION_SQL: Final = (
 _HAS_TRIGGERS_SQL: Final = (
     "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE"
 )
-_REFERENCES_ITSELF_SQL: Final = 'SELECT 1 FROM pragma_foreign_key_list(?1) WHERE "table" = ?1 COLLATE NOCASE'
+_HAS_FOREIGN_KEY_TO_ITSELF_SQL: Final = (
+    'SELECT 1 FROM pragma_foreign_key_list(?1) WHERE "table" = ?1 COLLATE NOCASE'
+)
 _FIRST_FOREIGN_KEY_VIOLATION_SQL: Final = "SELECT rowid, parent FROM pragma_foreign_key_check(?) LIMIT 1"
 _REPLACE_KEYWORD_PATTERN: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
 
@@ -61,40 +63,40 @@ class TableLoader:
     def run(self, load: FileLoadState) -> None:
         """Insert the file's rows, and create the table if it is missing. A write transaction must be open.
 
-        Call this from a function that `Engine.execute_job` runs.
+        Call this from a function that `Engine.call_in_write_transaction` runs.
         """
         target, chunks_end = _read_file_trailer(load.path)
         check_not_vector_table(target.table)
-        chunks = _read_chunks(load.path, chunks_end)
+        chunks = _read_encoded_row_chunks(load.path, chunks_end)
         if target.staged_chunks is not None:
             if self._is_staged_load_committed(target.staged_chunks):
                 return
-            chunks = self._take_staged_chunks(target.staged_chunks)
-        if not self._execute(_TABLE_DEFINITION_SQL, target.table):
+            chunks = self._take_chunks_from_staging_table(target.staged_chunks)
+        if not self._execute_sql(_TABLE_DEFINITION_SQL, target.table):
             columns = ", ".join(
                 f"{quote_identifier(name)} {kind}".rstrip() for name, kind in target.columns.items()
             )
             create = f"CREATE TABLE {quote_identifier(target.table)} ({columns})"
             with self._engine.extension_hooks_for_statement(create):
-                self._execute(create)
+                self._execute_sql(create)
         self._postpone_foreign_key_checks(target.table)
         for encoded in chunks:
             load.raise_if_aborted()
             self._engine.deadline.check(boottime())
-            load.changed_row_count += self._insert_chunk(
-                target.table, _decode_message(encoded, RowChunk), load.changed_row_count
+            load.changed_row_count += self._insert_row_chunk(
+                target.table, _decode_uploaded_msgpack(encoded, RowChunk), load.changed_row_count
             )
             load.applied_bytes += CHUNK_LENGTH_FIELD_BYTES + len(encoded)
         if not enforces_foreign_keys(self._connection):
             self._check_foreign_keys(target.table)
 
-    def _insert_chunk(self, table: str, chunk: RowChunk, rows_before: int) -> int:
+    def _insert_row_chunk(self, table: str, chunk: RowChunk, rows_before: int) -> int:
         """Insert one chunk of uploaded rows, and return the number of rows."""
         width, values = len(chunk.columns), chunk.values
         if not width or len(values) % width:
             raise ParameterError("the uploaded rows are malformed: a row is incomplete")
         if chunk.indexes_using_column_default:
-            return self._insert_with_defaults(table, chunk, rows_before)
+            return self._insert_rows_using_defaults(table, chunk, rows_before)
         step = width * max(1, min(_MAX_ROWS_PER_INSERT, _MAX_VALUES_PER_INSERT // width))
         start = f"INSERT INTO {quote_identifier(table)} ({', '.join(map(quote_identifier, chunk.columns))}) VALUES "
         row = f"({','.join('?' * width)})"
@@ -115,7 +117,7 @@ class TableLoader:
                 raise _build_row_insert_error(f"one of rows {first} to {last}", error) from error
         return len(values) // width
 
-    def _insert_with_defaults(self, table: str, chunk: RowChunk, rows_before: int) -> int:
+    def _insert_rows_using_defaults(self, table: str, chunk: RowChunk, rows_before: int) -> int:
         """Insert one row at a time, because SQLite applies a default only to a column that the statement omits."""
         width, absent = len(chunk.columns), set(chunk.indexes_using_column_default)
         rows = len(chunk.values) // width
@@ -137,7 +139,7 @@ class TableLoader:
     def _raise_for_first_bad_row(self, sql: str, values: Sequence[Value], width: int, first: int) -> None:
         for number, offset in enumerate(range(0, len(values), width), first):
             try:
-                self._execute(sql, *values[offset : offset + width])
+                self._execute_sql(sql, *values[offset : offset + width])
             except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
                 raise _build_row_insert_error(f"row {number}", error) from error
 
@@ -148,34 +150,34 @@ class TableLoader:
         switched off and checked afterwards. They are only deferred if an insert can start a cascade, or if the check
         could not tell new orphans from old ones.
         """
-        if not self._execute(_REFERENCES_ITSELF_SQL, table):
+        if not self._execute_sql(_HAS_FOREIGN_KEY_TO_ITSELF_SQL, table):
             return
-        [(definition,)] = self._execute(_TABLE_DEFINITION_SQL, table)
+        [(definition,)] = self._execute_sql(_TABLE_DEFINITION_SQL, table)
         if (
-            self._execute(_HAS_TRIGGERS_SQL, table)
+            self._execute_sql(_HAS_TRIGGERS_SQL, table)
             or _REPLACE_KEYWORD_PATTERN.search(str(definition))
-            or self._execute(_FIRST_FOREIGN_KEY_VIOLATION_SQL, table)
+            or self._execute_sql(_FIRST_FOREIGN_KEY_VIOLATION_SQL, table)
         ):
             self._engine.internal_sql.execute("PRAGMA defer_foreign_keys=ON")
         else:
-            enforce_foreign_keys(self._connection, False)
+            set_foreign_key_enforcement(self._connection, False)
 
     def _check_foreign_keys(self, table: str) -> None:
-        for rowid, parent in self._execute(_FIRST_FOREIGN_KEY_VIOLATION_SQL, table):
+        for rowid, parent in self._execute_sql(_FIRST_FOREIGN_KEY_VIOLATION_SQL, table):
             row = "a row" if rowid is None else f"rowid {rowid!r}"
             message = f"FOREIGN KEY constraint failed: {row} of {table!r} has no parent in {parent!r}"
             raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
 
     def _is_staged_load_committed(self, staged: StagedChunks) -> bool:
-        if not self._execute(_TABLE_DEFINITION_SQL, staged.table):
+        if not self._execute_sql(_TABLE_DEFINITION_SQL, staged.table):
             raise _staged_rows_lost_error(staged)
         return bool(
-            self._execute(
-                f"SELECT 1 FROM {quote_identifier(staged.table)} WHERE attempt = ?", STAGING_COMMITTED_MARKER
+            self._execute_sql(
+                f"SELECT 1 FROM {quote_identifier(staged.table)} WHERE attempt = ?", STAGED_ROWS_LOADED_MARKER
             )
         )
 
-    def _take_staged_chunks(self, staged: StagedChunks) -> Iterator[bytes]:
+    def _take_chunks_from_staging_table(self, staged: StagedChunks) -> Iterator[bytes]:
         """Yield the chunks of rows that `staged` lists, and delete them from the staging table.
 
         Then replace the table's remaining rows with a marker that records the load as committed.
@@ -185,28 +187,28 @@ class TableLoader:
         take = f"DELETE FROM {table} WHERE attempt = ? AND number = ? RETURNING chunk"
         for attempt, chunks in staged.chunk_counts_by_attempt.items():
             for number in range(chunks):
-                match self._execute(take, attempt, number):
+                match self._execute_sql(take, attempt, number):
                     case [(bytes() as encoded,)]:
                         yield encoded
                     case _:
                         raise _staged_rows_lost_error(staged)
-        self._execute(f"DELETE FROM {table}")
-        self._execute(f"INSERT INTO {table} (attempt, number) VALUES (?, 0)", STAGING_COMMITTED_MARKER)
+        self._execute_sql(f"DELETE FROM {table}")
+        self._execute_sql(f"INSERT INTO {table} (attempt, number) VALUES (?, 0)", STAGED_ROWS_LOADED_MARKER)
 
-    def _execute(self, sql: str, *params: Value) -> list[tuple[Value, ...]]:
+    def _execute_sql(self, sql: str, *params: Value) -> list[tuple[Value, ...]]:
         return list(self._cursor.execute(sql, params, can_cache=False))
 
 
 def _read_file_trailer(path: Path) -> tuple[TableLoad, int]:
     """Return the file's trailer, which describes the target table, and the trailer's offset."""
-    with translate_file_errors(path), path.open("rb") as file:
+    with translate_temp_file_os_errors(path), path.open("rb") as file:
         end = file.seek(max(0, path.stat().st_size - CHUNK_LENGTH_FIELD_BYTES))
         start = file.seek(max(0, end - _read_length_prefix(file)))
-        return _decode_message(file.read(end - start), TableLoad), start
+        return _decode_uploaded_msgpack(file.read(end - start), TableLoad), start
 
 
-def _read_chunks(path: Path, end: int) -> Iterator[bytes]:
-    with translate_file_errors(path), path.open("rb") as file:
+def _read_encoded_row_chunks(path: Path, end: int) -> Iterator[bytes]:
+    with translate_temp_file_os_errors(path), path.open("rb") as file:
         while file.tell() < end:
             yield file.read(_read_length_prefix(file))
 
@@ -218,7 +220,7 @@ def _read_length_prefix(file: BinaryIO) -> int:
     return length
 
 
-def _decode_message(encoded: bytes, kind: type[DecodedT]) -> DecodedT:
+def _decode_uploaded_msgpack(encoded: bytes, kind: type[DecodedMessageT]) -> DecodedMessageT:
     try:
         return msgspec.msgpack.decode(encoded, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -28,7 +28,7 @@ _BEGIN_OR_COMMIT_PATTERN: Final = re.compile(
     r"(?:BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?|COMMIT|END)(?: TRANSACTION(?: [^ ;]+)?)?(?: ;)?"
 )
 _VACUUM_PATTERN: Final = re.compile(r"VACUUM(?: MAIN)?(?: ;)?")
-_STORAGE_PRAGMAS: Final = frozenset({
+_IGNORED_STORAGE_PRAGMAS: Final = frozenset({
     "analysis_limit", "auto_vacuum", "automatic_index", "busy_timeout", "cache_size", "cache_spill",
     "checkpoint_fullfsync", "count_changes", "encoding", "fullfsync", "incremental_vacuum", "journal_mode",
     "journal_size_limit", "locking_mode", "mmap_size", "page_size", "shrink_memory", "synchronous", "temp_store",
@@ -43,7 +43,7 @@ class SqlFileTransaction:
     def __init__(self, engine: Engine) -> None:
         self._authorizer, self._record_skipped_statement = (
             engine.authorizer,
-            engine.tracer.record_skipped_statement,
+            engine.tracer.record_emulated_statement,
         )
         self._foreign_key_checker = ImportForeignKeyChecker(
             engine.connection, engine.internal_sql, engine.run_statement
@@ -64,7 +64,9 @@ class SqlFileTransaction:
     def execute(self, sql: str) -> None:
         """Run one statement of the file. `sql` must start with a keyword, not with a comment or a space."""
         word = first_word(sql)
-        if self._schema_restorer.intercept_statement(word, sql) or self._intercept_statement(word, sql):
+        if self._schema_restorer.intercept_statement(word, sql) or self._intercept_control_statement(
+            word, sql
+        ):
             self._record_skipped_statement(sql)
             return
         try:
@@ -87,15 +89,15 @@ class SqlFileTransaction:
         self._schema_restorer.add_pending_virtual_tables()
         self._foreign_key_checker.check_changed_tables()
 
-    def _intercept_statement(self, word: str, sql: str) -> bool:
+    def _intercept_control_statement(self, word: str, sql: str) -> bool:
         """Handle a BEGIN, COMMIT, VACUUM or PRAGMA that must not reach SQLite. Return False for other statements."""
         if word in ("PRAGMA", "EXPLAIN"):  # SQLite applies a setting even under EXPLAIN
             pragma = parse_pragma(sql)
             return pragma is not None and self._apply_pragma(*pragma)
         if word == "VACUUM":
-            return _VACUUM_PATTERN.fullmatch(_normalize_sql(sql)) is not None
+            return _VACUUM_PATTERN.fullmatch(_normalize_case_and_spacing(sql)) is not None
         if word not in ("BEGIN", "COMMIT", "END") or not _BEGIN_OR_COMMIT_PATTERN.fullmatch(
-            _normalize_sql(sql)
+            _normalize_case_and_spacing(sql)
         ):
             return False
         if word == "BEGIN" and self._has_unmatched_begin:
@@ -108,18 +110,18 @@ class SqlFileTransaction:
 
     def _apply_pragma(self, name: str, value: str | None) -> bool:
         if value is None:
-            return name in _STORAGE_PRAGMAS and name not in ALLOWED_PRAGMAS
+            return name in _IGNORED_STORAGE_PRAGMAS and name not in ALLOWED_PRAGMAS
         if name == FOREIGN_KEYS_PRAGMA:
-            self._foreign_key_checker.apply_pragma(
+            self._foreign_key_checker.apply_foreign_keys_pragma(
                 on=is_pragma_value_on(value), in_transaction=self._has_unmatched_begin
             )
         elif name == "writable_schema" and not is_pragma_value_on(value):
             self._schema_restorer.add_pending_virtual_tables()
         return (
             name in (FOREIGN_KEYS_PRAGMA, DEFER_FOREIGN_KEYS_PRAGMA, "writable_schema")
-            or name in _STORAGE_PRAGMAS
+            or name in _IGNORED_STORAGE_PRAGMAS
         )
 
 
-def _normalize_sql(sql: str) -> str:
+def _normalize_case_and_spacing(sql: str) -> str:
     return " ".join(token.text.upper() for token in tokens(sql))

@@ -16,7 +16,7 @@ from raylite.actors.platform import threads
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.sqlite.snapshot import Snapshot
-from raylite.actors.storage.spool import Spool, SpoolFile
+from raylite.actors.storage.spool import ImportExportTempFile, ImportExportTempFolder
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, Unreachable
@@ -32,7 +32,7 @@ from raylite.policies.features.transfer import (
 class Transfer(Protocol):
     """An open import or export. Its `file` is removed when it ends."""
 
-    file: SpoolFile
+    file: ImportExportTempFile
 
     @property
     def is_busy(self) -> bool:
@@ -58,7 +58,7 @@ class OpenTransfers(Generic[TransferT]):
         self._transfers_by_id: dict[str, TransferT] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
-        self._reserved_slots = 0
+        self._opening_transfer_count = 0
         self._is_stopped = False
 
     def reserve_slot(self) -> None:
@@ -68,21 +68,24 @@ class OpenTransfers(Generic[TransferT]):
         """
         if self._is_stopped:
             raise Unreachable(self._actor_name, "the actor is stopping")
-        if self._reserved_slots + len(self._transfers_by_id) + len(self._cleanup_tasks) >= limits.TRANSFERS:
+        if (
+            self._opening_transfer_count + len(self._transfers_by_id) + len(self._cleanup_tasks)
+            >= limits.TRANSFERS
+        ):
             raise Overloaded(
                 f"{self._actor_name} is already running its maximum of {limits.TRANSFERS} imports or exports",
                 limits.TRANSFERS,
                 "Try again when one of them has finished.",
             )
-        self._reserved_slots += 1
+        self._opening_transfer_count += 1
 
     def release_slot(self) -> None:
         """Give back a reserved slot, because its transfer could not be opened."""
-        self._reserved_slots -= 1
+        self._opening_transfer_count -= 1
 
     def add(self, transfer: TransferT) -> str:
         """Put a transfer into its reserved slot, and return its id. It expires after a time without requests."""
-        self._reserved_slots -= 1
+        self._opening_transfer_count -= 1
         key = token_hex(8)
         self._transfers_by_id[key] = transfer
         self._idle_timers[key] = self._start_idle_timer(key)
@@ -113,7 +116,9 @@ class OpenTransfers(Generic[TransferT]):
     def end_transfer(self, key: str) -> asyncio.Task[None]:
         """End a transfer. The returned task finishes once the transfer's file is removed."""
         self._idle_timers.pop(key).cancel()
-        task = asyncio.get_running_loop().create_task(_end_transfer(self._transfers_by_id.pop(key)))
+        task = asyncio.get_running_loop().create_task(
+            _end_transfer_and_remove_file(self._transfers_by_id.pop(key))
+        )
         self._cleanup_tasks.add(task)
         task.add_done_callback(self._cleanup_tasks.discard)
         return task
@@ -135,7 +140,7 @@ class OpenTransfers(Generic[TransferT]):
             self.end_transfer(key)
 
 
-async def _end_transfer(transfer: Transfer) -> None:
+async def _end_transfer_and_remove_file(transfer: Transfer) -> None:
     await transfer.end()
     await threads.run_in_thread(transfer.file.remove)
 
@@ -150,9 +155,9 @@ class BookmarkedSnapshot(msgspec.Struct, frozen=True):
 class FileExport:
     """One export: a file to which a snapshot is being copied, or has been copied."""
 
-    def __init__(self, snapshot: Snapshot, file: SpoolFile, stop: CancellationToken) -> None:
+    def __init__(self, snapshot: Snapshot, file: ImportExportTempFile, stop: CancellationToken) -> None:
         self.file, self.size_bytes = file, snapshot.size_bytes
-        self._stop_signal, self._copied_bytes, self._file_digest = stop, 0, ""
+        self._cancellation_token, self._copied_bytes, self._file_digest = stop, 0, ""
         self._copy_error: Error | None = None
         self._copy_task = asyncio.get_running_loop().create_task(self._copy_snapshot(snapshot))
 
@@ -177,21 +182,21 @@ class FileExport:
 
     async def end(self) -> None:
         """Cancel the copy, and wait until it has stopped."""
-        self._stop_signal.cancel()
+        self._cancellation_token.cancel()
         await asyncio.wait((self._copy_task,))
 
     async def _copy_snapshot(self, snapshot: Snapshot) -> None:
-        """Copy the snapshot to the export file in a thread. Only `_stop_signal` can end the copy early."""
+        """Copy the snapshot to the export file in a thread. Only `_cancellation_token` can end the copy early."""
         try:
-            await threads.run_in_thread(snapshot.copy, self.file.path, self._on_progress)
+            await threads.run_in_thread(snapshot.copy, self.file.path, self._on_copy_progress)
             self._file_digest = await threads.run_in_thread(
-                self.file.digest, self._stop_signal.raise_if_cancelled_or_expired
+                self.file.digest, self._cancellation_token.raise_if_cancelled_or_expired
             )
         except Error as error:
             self._copy_error = error
 
-    def _on_progress(self, copied: int) -> None:
-        self._stop_signal.raise_if_cancelled_or_expired()
+    def _on_copy_progress(self, copied: int) -> None:
+        self._cancellation_token.raise_if_cancelled_or_expired()
         self._copied_bytes = copied
 
 
@@ -202,9 +207,12 @@ class ExportRequestHandler:
     """
 
     def __init__(
-        self, owner: str, spool: Spool, take: Callable[[OpenExport], Awaitable[BookmarkedSnapshot]]
+        self,
+        owner: str,
+        spool: ImportExportTempFolder,
+        take: Callable[[OpenExport], Awaitable[BookmarkedSnapshot]],
     ) -> None:
-        self._file_spool, self._take_snapshot = spool, take
+        self._export_file_spool, self._take_snapshot = spool, take
         self._open_exports: OpenTransfers[FileExport] = OpenTransfers(owner)
         self.has_open_exports = self._open_exports.has_open_transfers
 
@@ -231,7 +239,9 @@ class ExportRequestHandler:
             taken = await self._take_snapshot(request)
             try:
                 file = await threads.run_in_thread(
-                    self._file_spool.create_file, taken.snapshot.size_bytes, discard=SpoolFile.remove
+                    self._export_file_spool.create_file,
+                    taken.snapshot.size_bytes,
+                    discard=ImportExportTempFile.remove,
                 )
             except BaseException:  # including a cancellation
                 taken.snapshot.close()

@@ -28,48 +28,48 @@ class LiveQueryCpuBudget:
         self.waiting_poll_count = 0
         self.paused_query_heap: list[tuple[float, int, asyncio.Event]] = []
         self._pause_heap_tiebreaker = 0
-        self._cpu_seconds_earned_per_query = self._earned_cpu_updated_at = 0.0
+        self._cpu_credit_seconds_per_query = self._cpu_credit_updated_at = 0.0
         self._pause_end_timer: asyncio.TimerHandle | None = None
 
-    async def pause_for_cpu_cost(self, cost_seconds: float) -> None:
+    async def pause_until_cpu_cost_repaid(self, cost_seconds: float) -> None:
         """Sleep until the live query's share of the CPU has made up for the `cost_seconds` that it just used.
 
         The cost counts even if the sleep is cancelled.
         """
-        self._accrue_earned_cpu_time()
+        self._accrue_cpu_credit()
         self._pause_heap_tiebreaker += 1
         ended = asyncio.Event()
         heapq.heappush(
             self.paused_query_heap,
-            (self._cpu_seconds_earned_per_query + cost_seconds, self._pause_heap_tiebreaker, ended),
+            (self._cpu_credit_seconds_per_query + cost_seconds, self._pause_heap_tiebreaker, ended),
         )
-        self._end_due_pauses()
+        self._resume_due_queries()
         await ended.wait()
 
-    def _accrue_earned_cpu_time(self) -> None:
+    def _accrue_cpu_credit(self) -> None:
         """Credit each paused live query with its share of the CPU time since the last call.
 
         The shares are equal, so one counter, the virtual time, holds the credit of all of them.
         """
         now = boottime()
         if self.paused_query_heap:
-            self._cpu_seconds_earned_per_query += (
-                (now - self._earned_cpu_updated_at) * limits.WATCH_CPU_SHARE / len(self.paused_query_heap)
+            self._cpu_credit_seconds_per_query += (
+                (now - self._cpu_credit_updated_at) * limits.WATCH_CPU_SHARE / len(self.paused_query_heap)
             )
-        self._earned_cpu_updated_at = now
+        self._cpu_credit_updated_at = now
 
-    def _end_due_pauses(self) -> None:
-        self._accrue_earned_cpu_time()
-        while self.paused_query_heap and self.paused_query_heap[0][0] <= self._cpu_seconds_earned_per_query:
+    def _resume_due_queries(self) -> None:
+        self._accrue_cpu_credit()
+        while self.paused_query_heap and self.paused_query_heap[0][0] <= self._cpu_credit_seconds_per_query:
             heapq.heappop(self.paused_query_heap)[2].set()
         if self._pause_end_timer is not None:
             self._pause_end_timer.cancel()
         if self.paused_query_heap:
             seconds = (
-                (self.paused_query_heap[0][0] - self._cpu_seconds_earned_per_query)
+                (self.paused_query_heap[0][0] - self._cpu_credit_seconds_per_query)
                 * len(self.paused_query_heap)
                 / limits.WATCH_CPU_SHARE
             )
             self._pause_end_timer = asyncio.get_running_loop().call_later(
-                max(seconds, _TIMER_RESOLUTION_SECONDS), self._end_due_pauses
+                max(seconds, _TIMER_RESOLUTION_SECONDS), self._resume_due_queries
             )

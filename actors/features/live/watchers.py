@@ -27,7 +27,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, LimitExceeded, NotAllowed, Overloaded, Unreachable
 from raylite.policies.features.watch import results_digest
 from raylite.policies.query import (
-    NEEDS_WRITER,
+    RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
     Query,
@@ -43,13 +43,13 @@ CommittedPositionGetter = Callable[[], tuple[Bookmark, LogHistory]]
 It raises if the actor cannot serve reads.
 """
 
-_CPU_SECONDS_PER_QUERY_RUN: Final = 0.0003
+_QUERY_RUN_OVERHEAD_SECONDS: Final = 0.0003
 """The estimated CPU time that one execution of a live query takes outside SQLite."""
 _CHILD_PROCESS_OVERHEAD_SECONDS: Final = 0.002
 """The estimated CPU overhead of executing a live query in a child process, which may have to open the database."""
 _CPU_SECONDS_PER_POLL_RESPONSE: Final = 0.0001
 """The estimated CPU time of responding to one long poll and receiving the client's next poll."""
-_CANCELLATION_ID_BYTES: Final = 6
+_QUERY_CANCELLATION_ID_BYTES: Final = 6
 KEEP_UNPOLLED_QUERY_SECONDS: Final = 2.0
 """How long a live query is kept after its last long poll, in case a client polls again. Then it is cancelled."""
 SLOW_LIVE_QUERY_SECONDS: Final = 1.0
@@ -77,13 +77,13 @@ class _LongPoll:
 
 
 @dataclass(slots=True, eq=False)
-class _SameQueryPolls:
+class _LiveQueryPollGroup:
     """The long polls that wait for the same live query. The group stays alive between two polls of a client.
 
     Attributes:
         waiting_polls: The polls, each with the timer that ends it.
         removal_timer: The timer that ends the group. It runs while there are no polls.
-        waiting_for_slot_since: When the query began to wait for a concurrency slot, or None if it is not waiting.
+        waiting_to_run_since: When the query began to wait for a concurrency slot, or None if it is not waiting.
         is_query_slow: Whether the query's last execution took `SLOW_LIVE_QUERY_SECONDS` or longer.
     """
 
@@ -93,7 +93,7 @@ class _SameQueryPolls:
     waiting_polls: dict[_LongPoll, asyncio.TimerHandle] = field(default_factory=dict)
     wake_event: asyncio.Event = field(default_factory=asyncio.Event)
     removal_timer: asyncio.TimerHandle | None = None
-    waiting_for_slot_since: float | None = None
+    waiting_to_run_since: float | None = None
     is_query_slow: bool = False
     is_paused_for_cpu_budget: bool = False
 
@@ -103,11 +103,11 @@ class _LiveQueryRun:
     """One execution of a live query, whose result all waiting polls share.
 
     Attributes:
-        min_log_position_read: A committed log position that this execution certainly sees.
+        log_position_at_start: A committed log position that this execution certainly sees.
         response: The result or failure, or None if the execution was cancelled and must be repeated.
     """
 
-    min_log_position_read: str
+    log_position_at_start: str
     response: Answer | Failure | None = None
     seconds: float = 0.0
 
@@ -137,8 +137,8 @@ class LongPollServer:
     ) -> None:
         self._actor_service, self._get_committed_position, self._is_primary = service, progress, primary
         self._cpu_budget, self._idle_timer, self._loop = budget, idleness, asyncio.get_running_loop()
-        self._polls_by_query: dict[bytes, _SameQueryPolls] = {}
-        self._poll_groups_awaiting_commit: dict[_SameQueryPolls, None] = {}
+        self._poll_groups_by_query: dict[bytes, _LiveQueryPollGroup] = {}
+        self._poll_groups_awaiting_commit: dict[_LiveQueryPollGroup, None] = {}
         self._waiting_poll_count = 0
         # Read-only tokens have their own slots, so that their queries cannot delay other clients.
         self._semaphores_by_is_read_only = {
@@ -171,8 +171,8 @@ class LongPollServer:
             only_reads=query.only_reads, recalls=query.recalls,
         )  # fmt: skip
         key = msgspec.msgpack.encode(shared)  # Python's own comparison would confuse 1 and 1.0
-        if (group := self._polls_by_query.get(key)) is None:
-            group = self._polls_by_query[key] = _SameQueryPolls(key, shared)
+        if (group := self._poll_groups_by_query.get(key)) is None:
+            group = self._poll_groups_by_query[key] = _LiveQueryPollGroup(key, shared)
             group.rerun_task = self._actor_service.spawn(self._serve_poll_group(group))
             self._idle_timer.adjust_operations_in_progress(1)
         if group.removal_timer is not None:
@@ -195,7 +195,7 @@ class LongPollServer:
 
     def stop(self) -> None:
         """Fail all polls, so that their clients move to another actor."""
-        for group in [*self._polls_by_query.values()]:
+        for group in [*self._poll_groups_by_query.values()]:
             self._fail_poll_group(group, Unreachable(self._actor_service.name, "the actor has stopped"))
             self._remove_poll_group(group)
 
@@ -225,36 +225,36 @@ class LongPollServer:
         is_known = bool(watch.digest) and results_digest(answer.results) == watch.digest
         return replace(answer, results=[] if is_known else answer.results, seen=max(position, query.bookmark))
 
-    async def _serve_poll_group(self, group: _SameQueryPolls) -> None:
+    async def _serve_poll_group(self, group: _LiveQueryPollGroup) -> None:
         """Rerun a live query after each commit, and respond to the polls that wait for it, until cancelled."""
         while True:
-            await _wait_for_poll(group)
+            await _wait_until_group_has_poll(group)
             try:
-                await self._serve_due_polls(group)
+                await self._serve_polls_or_wait_for_commit(group)
             except Error as error:
                 self._fail_poll_group(group, error)
 
-    async def _serve_due_polls(self, group: _SameQueryPolls) -> None:
+    async def _serve_polls_or_wait_for_commit(self, group: _LiveQueryPollGroup) -> None:
         position = str(self._get_committed_position()[0])
         due = [one for one in group.waiting_polls if one.needs_result_at_position(position)]
         if not due:
-            self._poll_groups_awaiting_commit[group] = group.waiting_for_slot_since = None
+            self._poll_groups_awaiting_commit[group] = group.waiting_to_run_since = None
             group.wake_event.clear()
             await group.wake_event.wait()
         elif not group.query.statements:
             for waiter in due:
-                self._respond(group, waiter, self._build_empty_response(position, position))
+                self._respond_to_poll(group, waiter, self._build_empty_response(position, position))
         else:
             run = await self._rerun_query(group, position)
-            await _wait_for_poll(group)  # the run may have ended between two polls
+            await _wait_until_group_has_poll(group)  # the run may have ended between two polls
             group.is_paused_for_cpu_budget = True
-            await self._cpu_budget.pause_for_cpu_cost(self._deliver_result(group, run))
+            await self._cpu_budget.pause_until_cpu_cost_repaid(self._deliver_result(group, run))
             group.is_paused_for_cpu_budget = False
 
-    async def _rerun_query(self, group: _SameQueryPolls, position: str) -> _LiveQueryRun:
+    async def _rerun_query(self, group: _LiveQueryPollGroup, position: str) -> _LiveQueryRun:
         """Run a group's live query once a concurrency slot is free. Fail it if the wait exceeds its timeout."""
         semaphores, seconds = self._semaphores_by_is_read_only[group.query.only_reads], group.query.seconds
-        due_at = group.waiting_for_slot_since = group.waiting_for_slot_since or boottime()
+        due_at = group.waiting_to_run_since = group.waiting_to_run_since or boottime()
         waited = boottime() - due_at
         # A busy machine can make a fast query look slow, so it tries for a fast slot again at growing intervals.
         if group.is_query_slow and await _acquire_with_timeout(
@@ -273,20 +273,20 @@ class LongPollServer:
         is_overloaded = isinstance(run.response, Failure) and run.response.error == Overloaded.__name__
         if is_overloaded and run.seconds >= seconds / 2:  # a timeout in the read queue, not a rejection
             run = _LiveQueryRun(
-                run.min_log_position_read, _connection_wait_timeout_failure(boottime() - due_at, seconds)
+                run.log_position_at_start, _connection_wait_timeout_failure(boottime() - due_at, seconds)
             )
         if run.response is not None or not group.is_query_slow:
-            group.waiting_for_slot_since = None
+            group.waiting_to_run_since = None
         return run
 
     async def _run_query_holding_semaphore(
-        self, group: _SameQueryPolls, semaphores: _LiveQuerySemaphores, slots: asyncio.Semaphore
+        self, group: _LiveQueryPollGroup, semaphores: _LiveQuerySemaphores, slots: asyncio.Semaphore
     ) -> _LiveQueryRun:
         """Run a live query, and release the concurrency slot that the caller acquired.
 
         A query that turns out to be slow moves to a slot for slow queries, or is cancelled if none is free.
         """
-        number = int.from_bytes(machine.current_machine.secure_random_bytes(_CANCELLATION_ID_BYTES))
+        number = int.from_bytes(machine.current_machine.secure_random_bytes(_QUERY_CANCELLATION_ID_BYTES))
         reading: asyncio.Task[None] | None = None
         try:
             if (
@@ -301,7 +301,7 @@ class LongPollServer:
 
             async def read() -> None:
                 run.response = await self._run_read_query(
-                    replace(group.query, bookmark=run.min_log_position_read, number=number)
+                    replace(group.query, bookmark=run.log_position_at_start, number=number)
                 )
                 run.seconds = boottime() - began
 
@@ -310,40 +310,40 @@ class LongPollServer:
             group.is_query_slow = not reading.done()
             if group.is_query_slow and slots is semaphores.fast_queries:
                 if semaphores.slow_queries.locked():
-                    return _LiveQueryRun(run.min_log_position_read, None, boottime() - began)
+                    return _LiveQueryRun(run.log_position_at_start, None, boottime() - began)
                 await semaphores.slow_queries.acquire()
                 slots.release()
                 slots = semaphores.slow_queries
-            if not await _wait_for_query_while_needed(group, reading, run.min_log_position_read):
+            if not await _wait_for_query_unless_outdated(group, reading, run.log_position_at_start):
                 group.is_query_slow = False  # the statement may be fast in the newer state
-                return _LiveQueryRun(run.min_log_position_read)
+                return _LiveQueryRun(run.log_position_at_start)
             return run
         finally:
             slots.release()
             if reading is not None and not reading.done():
                 cancel(number)
 
-    def _deliver_result(self, group: _SameQueryPolls, run: _LiveQueryRun) -> float:
+    def _deliver_result(self, group: _LiveQueryPollGroup, run: _LiveQueryRun) -> float:
         """Send a live query's new result to the polls that have a different one. Return the CPU cost in seconds."""
         answer, digest, began = run.response, None, boottime()
         if answer is None:
             return run.seconds
         # The elapsed time would include waits for a quorum, so it counts only if the statement itself failed.
         cost_seconds = (
-            _CHILD_PROCESS_OVERHEAD_SECONDS if group.query.only_reads else _CPU_SECONDS_PER_QUERY_RUN
+            _CHILD_PROCESS_OVERHEAD_SECONDS if group.query.only_reads else _QUERY_RUN_OVERHEAD_SECONDS
         )
         if isinstance(answer, Answer):
-            answer, digest = replace(answer, seen=run.min_log_position_read), results_digest(answer.results)
+            answer, digest = replace(answer, seen=run.log_position_at_start), results_digest(answer.results)
             cost_seconds += sum(one.meta.duration_ms for one in answer.results) / 1000
         elif isinstance(error_from_failure(answer), Invalid):
             cost_seconds += run.seconds
         for waiter in [
-            one for one in group.waiting_polls if one.needs_result_at_position(run.min_log_position_read)
+            one for one in group.waiting_polls if one.needs_result_at_position(run.log_position_at_start)
         ]:
             if waiter.last_result_digest == digest:
-                waiter.unchanged_through_position = run.min_log_position_read
+                waiter.unchanged_through_position = run.log_position_at_start
             else:
-                self._respond(group, waiter, answer)
+                self._respond_to_poll(group, waiter, answer)
                 cost_seconds += _CPU_SECONDS_PER_POLL_RESPONSE
         return cost_seconds + boottime() - began
 
@@ -354,7 +354,7 @@ class LongPollServer:
         except Error as error:
             return error_to_failure(error)
         assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
-        if answer == NEEDS_WRITER:
+        if answer == RESEND_AS_WRITE_RESPONSE:
             return error_to_failure(
                 NotAllowed("watching a statement that writes", "Watch a SELECT statement.")
             )
@@ -364,14 +364,14 @@ class LongPollServer:
         service = self._actor_service
         return Answer([], bookmark, service.name, service.region, self._is_primary, False, seen=seen)
 
-    def _on_poll_timeout(self, group: _SameQueryPolls, waiter: _LongPoll) -> None:
+    def _on_poll_timeout(self, group: _LiveQueryPollGroup, waiter: _LongPoll) -> None:
         """Respond without results to a poll that has timed out.
 
         The response has the current bookmark and, in `seen`, the last position at which the result was checked. If the
         bookmark is later, the client knows that the query has yet to run again.
         """
         try:
-            self._respond(
+            self._respond_to_poll(
                 group,
                 waiter,
                 self._build_empty_response(
@@ -379,13 +379,15 @@ class LongPollServer:
                 ),
             )
         except Error as error:
-            self._respond(group, waiter, error_to_failure(error))
+            self._respond_to_poll(group, waiter, error_to_failure(error))
 
-    def _fail_poll_group(self, group: _SameQueryPolls, error: Error) -> None:
+    def _fail_poll_group(self, group: _LiveQueryPollGroup, error: Error) -> None:
         for waiter in [*group.waiting_polls]:
-            self._respond(group, waiter, error_to_failure(error))
+            self._respond_to_poll(group, waiter, error_to_failure(error))
 
-    def _respond(self, group: _SameQueryPolls, waiter: _LongPoll, answer: Answer | Failure) -> None:
+    def _respond_to_poll(
+        self, group: _LiveQueryPollGroup, waiter: _LongPoll, answer: Answer | Failure
+    ) -> None:
         if (timer := group.waiting_polls.pop(waiter, None)) is None:
             return
         timer.cancel()
@@ -395,23 +397,23 @@ class LongPollServer:
             self._start_group_removal_timer(group)
         waiter.response.resolve(answer)
 
-    def _start_group_removal_timer(self, group: _SameQueryPolls) -> None:
+    def _start_group_removal_timer(self, group: _LiveQueryPollGroup) -> None:
         group.removal_timer = self._loop.call_later(
             KEEP_UNPOLLED_QUERY_SECONDS, self._on_group_removal_timeout, group
         )
 
-    def _on_group_removal_timeout(self, group: _SameQueryPolls) -> None:
+    def _on_group_removal_timeout(self, group: _LiveQueryPollGroup) -> None:
         if group.is_paused_for_cpu_budget:  # a client must not avoid the pause by polling later
             self._start_group_removal_timer(group)
         else:
             self._remove_poll_group(group)
 
-    def _remove_poll_group(self, group: _SameQueryPolls) -> None:
+    def _remove_poll_group(self, group: _LiveQueryPollGroup) -> None:
         """Remove a group that has no waiting polls, and cancel its live query if that is running."""
         if group.removal_timer is not None:
             group.removal_timer.cancel()
         group.rerun_task.cancel()
-        del self._polls_by_query[group.encoded_query]
+        del self._poll_groups_by_query[group.encoded_query]
         self._poll_groups_awaiting_commit.pop(group, None)
         self._idle_timer.adjust_operations_in_progress(-1)
 
@@ -424,14 +426,14 @@ async def _acquire_with_timeout(slots: asyncio.Semaphore, seconds: float) -> boo
         return False
 
 
-async def _wait_for_poll(group: _SameQueryPolls) -> None:
+async def _wait_until_group_has_poll(group: _LiveQueryPollGroup) -> None:
     while not group.waiting_polls:
         group.wake_event.clear()
         await group.wake_event.wait()
 
 
-async def _wait_for_query_while_needed(
-    group: _SameQueryPolls, reading: asyncio.Task[None], seen: str
+async def _wait_for_query_unless_outdated(
+    group: _LiveQueryPollGroup, reading: asyncio.Task[None], seen: str
 ) -> bool:
     """Wait for a running live query to finish.
 

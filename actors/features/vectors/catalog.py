@@ -10,36 +10,36 @@ from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.policies import limits
 from raylite.policies.features.vectors import (
     DISTANCE_FUNCTIONS,
-    INDEX_REQUESTS_TABLE,
-    VECTOR_OBJECT_PREFIX,
+    INDEX_DDL_REQUESTS_TABLE,
+    VECTOR_SCHEMA_OBJECT_PREFIX,
     VectorIndex,
     VectorIndexRequest,
 )
 
-INDEX_BUILDS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}builds"
-TRAINED_MODELS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}models"
+INDEX_BUILDS_TABLE: Final = f"{VECTOR_SCHEMA_OBJECT_PREFIX}builds"
+TRAINED_MODELS_TABLE: Final = f"{VECTOR_SCHEMA_OBJECT_PREFIX}models"
 CREATE_CATALOG_SQL: Final = f"""
     CREATE TABLE IF NOT EXISTS {INDEX_BUILDS_TABLE} (id INTEGER PRIMARY KEY, metric TEXT, dimensions INTEGER,
         trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, next_rowid INTEGER, problem TEXT);
     CREATE TABLE IF NOT EXISTS {TRAINED_MODELS_TABLE} (id INTEGER PRIMARY KEY, model BLOB)"""
-_BUILD_COLUMNS_SQL: Final = (
+_INDEX_BUILD_SELECT_LIST_SQL: Final = (
     "b.id, metric, dimensions, trained_rows, probes, oversampling, recall, next_rowid, problem"
 )
-_COLUMN_TRACKING_INDEX_NAME_SQL: Final = f"'{VECTOR_OBJECT_PREFIX}' || b.id || '_anchor'"
-_ALL_BUILDS_SQL: Final = f"""
-    SELECT {_BUILD_COLUMNS_SQL}, ifnull(s.tbl_name, ''),
-    ifnull((SELECT name FROM pragma_index_info({_COLUMN_TRACKING_INDEX_NAME_SQL})), '')
+_RENAME_TRACKING_INDEX_NAME_SQL: Final = f"'{VECTOR_SCHEMA_OBJECT_PREFIX}' || b.id || '_anchor'"
+_ALL_INDEX_BUILDS_SQL: Final = f"""
+    SELECT {_INDEX_BUILD_SELECT_LIST_SQL}, ifnull(s.tbl_name, ''),
+    ifnull((SELECT name FROM pragma_index_info({_RENAME_TRACKING_INDEX_NAME_SQL})), '')
     FROM {INDEX_BUILDS_TABLE} AS b LEFT JOIN sqlite_schema AS s ON s.type = 'index'
-    AND s.name = {_COLUMN_TRACKING_INDEX_NAME_SQL} ORDER BY b.id"""
-_BUILDS_OF_COLUMN_SQL: Final = f"""
-    SELECT {_BUILD_COLUMNS_SQL}, ?1, c.name
+    AND s.name = {_RENAME_TRACKING_INDEX_NAME_SQL} ORDER BY b.id"""
+_INDEX_BUILDS_FOR_COLUMN_SQL: Final = f"""
+    SELECT {_INDEX_BUILD_SELECT_LIST_SQL}, ?1, c.name
     FROM pragma_index_list(?1) AS i CROSS JOIN {INDEX_BUILDS_TABLE} AS b CROSS JOIN pragma_index_info(i.name) AS c
-    WHERE i.name = {_COLUMN_TRACKING_INDEX_NAME_SQL} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
-_INDEX_REQUEST_COLUMNS_SQL: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
+    WHERE i.name = {_RENAME_TRACKING_INDEX_NAME_SQL} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
+_INDEX_REQUEST_SELECT_LIST_SQL: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
     dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"""
 """The SQL that selects an index request's columns. The casts avoid the decoding of text that is not UTF-8."""
 _INDEX_REQUEST_FOR_COLUMN_SQL: Final = (
-    f"SELECT {_INDEX_REQUEST_COLUMNS_SQL}, NULL FROM {INDEX_REQUESTS_TABLE} "
+    f"SELECT {_INDEX_REQUEST_SELECT_LIST_SQL}, NULL FROM {INDEX_DDL_REQUESTS_TABLE} "
     "WHERE table_name = ? AND column_name = ?"
 )
 _TABLE_EXISTS_SQL: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?"
@@ -59,7 +59,7 @@ class IndexBuild(msgspec.Struct, frozen=True):
     metric: str
     dimensions: int
     trained_rows: int
-    probed_bucket_count: int
+    buckets_per_search: int
     oversampling: int
     recall: float
     first_unindexed_rowid: int | None
@@ -70,7 +70,7 @@ class IndexBuild(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The name of this index version's vec1 virtual table. It is also the prefix of its other schema objects."""
-        return f"{VECTOR_OBJECT_PREFIX}{self.id}"
+        return f"{VECTOR_SCHEMA_OBJECT_PREFIX}{self.id}"
 
     @property
     def unindexed_rowids_table(self) -> str:
@@ -87,7 +87,7 @@ def read_index_builds(connection: Connection) -> list[IndexBuild]:
     """Return all versions of all vector indexes, the oldest first."""
     if not has_table(connection, INDEX_BUILDS_TABLE):
         return []
-    return [_index_build_from_row(row) for row in connection.execute(_ALL_BUILDS_SQL, can_cache=False)]
+    return [_index_build_from_row(row) for row in connection.execute(_ALL_INDEX_BUILDS_SQL, can_cache=False)]
 
 
 def read_index_builds_for_column(connection: Connection, table: str, column: str) -> list[IndexBuild]:
@@ -95,7 +95,10 @@ def read_index_builds_for_column(connection: Connection, table: str, column: str
 
     Raise `apsw.SQLError` if the database has no vector index.
     """
-    return [_index_build_from_row(row) for row in connection.execute(_BUILDS_OF_COLUMN_SQL, (table, column))]
+    return [
+        _index_build_from_row(row)
+        for row in connection.execute(_INDEX_BUILDS_FOR_COLUMN_SQL, (table, column))
+    ]
 
 
 def _index_build_from_row(row: Row) -> IndexBuild:
@@ -113,7 +116,7 @@ def index_request_from_build(
     )
     model = next((one for (one,) in list(models) if isinstance(one, bytes)), None)
     return VectorIndexRequest(
-        build.table, build.column, build.metric, build.dimensions, build.trained_rows, build.probed_bucket_count,
+        build.table, build.column, build.metric, build.dimensions, build.trained_rows, build.buckets_per_search,
         build.oversampling, build.recall, model,
     )  # fmt: skip
 
@@ -125,10 +128,10 @@ def read_index_requests(
 
     Any client that can write can add a request, so it may be malformed. Such a request is returned as None.
     """
-    if not has_table(connection, INDEX_REQUESTS_TABLE):
+    if not has_table(connection, INDEX_DDL_REQUESTS_TABLE):
         return []
     model = "CAST(model AS BLOB)" if with_models else "NULL"
-    sql = f"SELECT {_INDEX_REQUEST_COLUMNS_SQL}, {model} FROM {INDEX_REQUESTS_TABLE} ORDER BY rowid LIMIT {limit}"
+    sql = f"SELECT {_INDEX_REQUEST_SELECT_LIST_SQL}, {model} FROM {INDEX_DDL_REQUESTS_TABLE} ORDER BY rowid LIMIT {limit}"
     return [_index_request_from_row(row) for row in connection.execute(sql, can_cache=False)]
 
 

@@ -9,15 +9,15 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.features.vectors.functions import VectorFunctions
+from raylite.actors.features.vectors.functions import VectorSqlFunctions
 from raylite.actors.features.vectors.indexer import VectorIndexer
-from raylite.actors.sqlite.authorizer import changes_triggers
+from raylite.actors.sqlite.authorizer import creates_or_drops_trigger
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import QUERY_ERRORS
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.policies.errors import Error
-from raylite.policies.features.vectors import VECTOR_OBJECT_PREFIX
+from raylite.policies.features.vectors import VECTOR_SCHEMA_OBJECT_PREFIX
 from raylite.policies.sql.tokens import first_word
 
 _ALTER_OR_TRIGGER_PATTERN: Final = re.compile("ALTER|TRIGGER", re.IGNORECASE)
@@ -32,10 +32,10 @@ class VectorExtension(EngineExtension):
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._bypass_authorizer = VectorFunctions(engine, self._request_indexing).bypass_authorizer
+        self._bypass_authorizer = VectorSqlFunctions(engine, self._request_indexing).bypass_authorizer
         self.has_indexing_work = self._may_have_indexes = False
 
-    def run_index_step(self, seconds: float, refusal: Error | None) -> ExecutionResult:
+    def run_index_maintenance_step(self, seconds: float, refusal: Error | None) -> ExecutionResult:
         """Run one step of the indexer in its own transaction. Set `has_indexing_work` if more work remains."""
         connection, state = self._engine.connection, (self.has_indexing_work, self._may_have_indexes)
 
@@ -48,7 +48,7 @@ class VectorExtension(EngineExtension):
             finally:
                 connection.set_last_insert_rowid(row_id)
 
-        execution = self._engine.execute_job(step, seconds, refusal)
+        execution = self._engine.call_in_write_transaction(step, seconds, refusal)
         if execution.error is None:
             self.has_indexing_work, self._may_have_indexes = state
         return execution
@@ -64,20 +64,20 @@ class VectorExtension(EngineExtension):
 
     def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
         """Schedule the indexer if the statement requests a vector index, or is a schema change that can affect one."""
-        if VECTOR_OBJECT_PREFIX not in sql.lower():
+        if VECTOR_SCHEMA_OBJECT_PREFIX not in sql.lower():
             self.has_indexing_work = self.has_indexing_work or self._may_have_indexes
         elif not cursor.is_readonly:
             self._may_have_indexes = self.has_indexing_work = True
 
     def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the statement is a schema change after which a vector index's triggers may need recreating."""
-        return self._may_have_indexes and (first_word(sql) == "ALTER" or changes_triggers(sql))
+        return self._may_have_indexes and (first_word(sql) == "ALTER" or creates_or_drops_trigger(sql))
 
     def should_wrap_script_statements(self, sql: str) -> bool:
         """Return whether the SQL script may alter a table or a trigger while the database has a vector index."""
-        return (self._may_have_indexes or VECTOR_OBJECT_PREFIX in sql) and _ALTER_OR_TRIGGER_PATTERN.search(
-            sql
-        ) is not None
+        return (
+            self._may_have_indexes or VECTOR_SCHEMA_OBJECT_PREFIX in sql
+        ) and _ALTER_OR_TRIGGER_PATTERN.search(sql) is not None
 
     @contextlib.contextmanager
     def wrap_statement(self, sql: str) -> Generator[None]:

@@ -14,21 +14,21 @@ import msgspec
 from raylite.actors.features.vectors import catalog
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.vector_guard import creates_index_requests_table, vector_object_names_in
+from raylite.policies.features.vector_guard import creates_index_ddl_requests_table, vector_object_names_in
 from raylite.policies.features.vectors import (
-    CREATE_REQUESTS_TABLE_SQL,
-    INDEX_REQUESTS_TABLE,
-    VECTOR_OBJECT_PREFIX,
+    INDEX_DDL_REQUESTS_SCHEMA_SQL,
+    INDEX_DDL_REQUESTS_TABLE,
+    VECTOR_SCHEMA_OBJECT_PREFIX,
     VectorIndexRequest,
 )
 from raylite.policies.sql.tokens import quote_identifier, tokens, unquote_token
 
-_IS_VECTOR_OBJECT_SQL: Final = (
-    f"CAST(name AS TEXT) LIKE '{VECTOR_OBJECT_PREFIX.replace('_', '~_')}%' ESCAPE '~'"
+_IS_VECTOR_SCHEMA_OBJECT_SQL: Final = (
+    f"CAST(name AS TEXT) LIKE '{VECTOR_SCHEMA_OBJECT_PREFIX.replace('_', '~_')}%' ESCAPE '~'"
 )
-_VECTOR_OBJECTS_SQL: Final = (
+_LIST_VECTOR_SCHEMA_OBJECTS_SQL: Final = (
     "SELECT lower(type), CAST(name AS TEXT) FROM sqlite_schema WHERE "
-    f"{_IS_VECTOR_OBJECT_SQL} ORDER BY type = 'table'"
+    f"{_IS_VECTOR_SCHEMA_OBJECT_SQL} ORDER BY type = 'table'"
 )
 _SCHEMA_DEFINITIONS_SQL: Final = (
     "SELECT CAST(name AS BLOB), CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL"
@@ -45,7 +45,7 @@ def remove_vector_indexes(connection: Connection) -> list[VectorIndexRequest] | 
         ParameterError: The tables that describe the indexes are corrupt.
     """
     try:
-        if not list(connection.execute(_VECTOR_OBJECTS_SQL)):
+        if not list(connection.execute(_LIST_VECTOR_SCHEMA_OBJECTS_SQL)):
             return None
         builds = [one for one in catalog.read_index_builds(connection) if one.table]
         requests = [catalog.index_request_from_build(connection, one) for one in builds]
@@ -54,7 +54,7 @@ def remove_vector_indexes(connection: Connection) -> list[VectorIndexRequest] | 
     except _CORRUPTION_ERRORS as error:
         raise ParameterError(
             f"the tables that describe the vector indexes are damaged: {error}",
-            f"Drop the tables whose names begin with {VECTOR_OBJECT_PREFIX}, and "
+            f"Drop the tables whose names begin with {VECTOR_SCHEMA_OBJECT_PREFIX}, and "
             "create the indexes again after the import.",
         ) from error
     newest = {catalog.case_folded_column_key(one): one for one in requests}
@@ -68,15 +68,15 @@ def replace_indexes_with_rebuild_requests(connection: Connection) -> bool:
     """
     requests = remove_vector_indexes(connection)
     for request in requests or ():
-        connection.execute(CREATE_REQUESTS_TABLE_SQL)
+        connection.execute(INDEX_DDL_REQUESTS_SCHEMA_SQL)
         values = msgspec.structs.astuple(request)
         connection.execute(
-            f"INSERT INTO {INDEX_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values
+            f"INSERT INTO {INDEX_DDL_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values
         )
     return requests is not None
 
 
-def check_schema_avoids_vec1(connection: Connection) -> None:
+def check_schema_has_no_vector_index(connection: Connection) -> None:
     """Raise `ParameterError` if an untrusted file's schema has a vec1 table, or refers to a vector index's objects.
 
     Call `replace_indexes_with_rebuild_requests` first.
@@ -90,8 +90,8 @@ def check_schema_avoids_vec1(connection: Connection) -> None:
                 "Copy its vectors to an ordinary table and drop it. After the import, call `create_vector_index`.",
             )
         if (
-            VECTOR_OBJECT_PREFIX in lowered
-            and not creates_index_requests_table(text)
+            VECTOR_SCHEMA_OBJECT_PREFIX in lowered
+            and not creates_index_ddl_requests_table(text)
             and (reserved := next(vector_object_names_in(text), None))
         ):
             raise ParameterError(
@@ -118,10 +118,10 @@ def _drop_vector_index_objects(connection: Connection) -> None:
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
     connection.execute(
         "PRAGMA writable_schema=ON;"
-        f"DELETE FROM sqlite_schema WHERE {_IS_VECTOR_OBJECT_SQL} AND type = 'table' AND rootpage = 0;"
+        f"DELETE FROM sqlite_schema WHERE {_IS_VECTOR_SCHEMA_OBJECT_SQL} AND type = 'table' AND rootpage = 0;"
         "PRAGMA writable_schema=RESET"
     )
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, defensive)
-    for kind, name in list(connection.execute(_VECTOR_OBJECTS_SQL)):
+    for kind, name in list(connection.execute(_LIST_VECTOR_SCHEMA_OBJECTS_SQL)):
         if kind in ("table", "index", "trigger", "view"):
             connection.execute(f"DROP {kind!s} IF EXISTS {quote_identifier(str(name))}")

@@ -19,8 +19,8 @@ from raylite.policies import limits
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.vectors import (
     MAX_SQUARED_NORM,
-    MIN_OVERSAMPLING,
-    TUNED_NEIGHBOUR_COUNT,
+    MIN_RERANK_CANDIDATES_PER_RESULT,
+    TOP_K_FOR_INDEX_TUNING,
     VECTOR_ELEMENT_BYTES,
     VectorIndexRequest,
     describe_invalid_vector,
@@ -29,16 +29,16 @@ from raylite.policies.query import Value
 
 VALIDATE_VECTOR_FUNCTION_NAME: Final = "raylite_vector_check"
 ROW_CHANGED_FUNCTION_NAME: Final = "raylite_vector_changed"
-_PROBED_BUCKETS_GROWTH_EXPONENT: Final = 0.3
+_BUCKETS_PER_SEARCH_K_EXPONENT: Final = 0.3
 """The exponent by which the number of index buckets to search grows with k, the number of neighbours wanted.
 
 Ten times the neighbours need about twice the buckets.
 """
-_CHANGED_ROWS_PER_INDEX_STEP: Final = limits.VECTOR_INDEX_UPDATE_THRESHOLD_ROWS // 4
+_CHANGED_ROWS_TO_WAKE_INDEXER: Final = limits.VECTOR_INDEX_UPDATE_THRESHOLD_ROWS // 4
 _SQLITE_TYPE_NAMES: Final = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
 
 
-class VectorFunctions(EngineExtension):
+class VectorSqlFunctions(EngineExtension):
     """Loads the vec1 extension into one connection, and registers raylite's vector SQL functions.
 
     Args:
@@ -47,21 +47,24 @@ class VectorFunctions(EngineExtension):
 
     def __init__(self, engine: Engine, on_backlog: Callable[[], None] = lambda: None) -> None:
         self._connection, self._authorizer = engine.connection, engine.authorizer
-        self._set_sql_profiling, self._on_indexing_backlog = engine.tracer.set_profiling, on_backlog
+        self._set_sql_profiling, self._on_indexing_backlog = (
+            engine.tracer.set_scanned_row_counting,
+            on_backlog,
+        )
         self._changed_row_count = 0
-        vec1.load_restricted_extension(engine.connection)
+        vec1.load_extension_for_user_sql(engine.connection)
         create = engine.connection.create_scalar_function
         # The flags make SQLite call the function once for each statement, and keep it out of indexes.
         create(
             "raylite_vector_metric",
-            self._find_index_metric,
+            self._find_index_distance_metric,
             2,
             flags=apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_DIRECTONLY,
         )
         for arguments in (4, 5):
             create(
                 "raylite_vector_candidates",
-                self._find_candidate_rowids,
+                self._find_nearest_candidate_rowids,
                 arguments,
                 flags=apsw.SQLITE_DIRECTONLY,
             )
@@ -87,7 +90,7 @@ class VectorFunctions(EngineExtension):
         with self.bypass_authorizer():
             return msgspec.json.encode(catalog.describe_indexes(self._connection)).decode()
 
-    def _find_index_metric(self, table: Value, column: Value) -> str | None:
+    def _find_index_distance_metric(self, table: Value, column: Value) -> str | None:
         index = self._find_current_index_build(table, column) or self._find_pending_index_request(
             table, column
         )
@@ -111,12 +114,12 @@ class VectorFunctions(EngineExtension):
             return None
         return max(found, key=lambda one: (one.first_unindexed_rowid is None, one.id), default=None)
 
-    def _find_candidate_rowids(
+    def _find_nearest_candidate_rowids(
         self, table: Value, column: Value, query: Value, k: Value, effort: Value = 1
     ) -> str | None:
         """Return a JSON array of rowids that should include the `k` nearest rows, or NULL if the search must be exact.
 
-        The first `MIN_OVERSAMPLING * k` elements come from the index, nearest first, and are null if it has fewer.
+        The first `MIN_RERANK_CANDIDATES_PER_RESULT * k` elements come from the index, nearest first, and are null if it has fewer.
         The array ends with the rows that changed since the index was last updated.
         """
         if not (isinstance(k, int) and k > 0 and isinstance(effort, int | float) and 0 <= effort < math.inf):
@@ -129,14 +132,12 @@ class VectorFunctions(EngineExtension):
         _check_query_vector(query, build)
         if not (effort and build.trained_rows and build.first_unindexed_rowid is None):
             return None
-        k = max(k, TUNED_NEIGHBOUR_COUNT)
-        count = k * max(MIN_OVERSAMPLING, build.oversampling * effort)
+        k = max(k, TOP_K_FOR_INDEX_TUNING)
+        count = k * max(MIN_RERANK_CANDIDATES_PER_RESULT, build.oversampling * effort)
         if count > limits.VECTOR_CANDIDATES:
             return None
         probes = math.ceil(
-            build.probed_bucket_count
-            * effort
-            * (k / TUNED_NEIGHBOUR_COUNT) ** _PROBED_BUCKETS_GROWTH_EXPONENT
+            build.buckets_per_search * effort * (k / TOP_K_FOR_INDEX_TUNING) ** _BUCKETS_PER_SEARCH_K_EXPONENT
         )
         try:
             with self.bypass_authorizer():
@@ -154,7 +155,7 @@ class VectorFunctions(EngineExtension):
             raise
         changed = set(pending)
         ranked = [one for one in nearest if one not in changed]
-        padding = [None] * (MIN_OVERSAMPLING * k - len(ranked))
+        padding = [None] * (MIN_RERANK_CANDIDATES_PER_RESULT * k - len(ranked))
         return msgspec.json.encode([*ranked, *padding, *pending]).decode()
 
     def _select_rowids(self, source: str, *params: Value) -> list[int]:
@@ -178,7 +179,7 @@ class VectorFunctions(EngineExtension):
 
     def _on_row_changed(self) -> None:
         self._changed_row_count += 1
-        if self._changed_row_count % _CHANGED_ROWS_PER_INDEX_STEP == 0:
+        if self._changed_row_count % _CHANGED_ROWS_TO_WAKE_INDEXER == 0:
             self._on_indexing_backlog()
 
 

@@ -20,8 +20,8 @@ from raylite.actors.features.vectors.catalog import (
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.policies import limits
 from raylite.policies.features.vectors import (
-    INDEX_REQUESTS_TABLE,
-    MIN_OVERSAMPLING,
+    INDEX_DDL_REQUESTS_TABLE,
+    MIN_RERANK_CANDIDATES_PER_RESULT,
     VECTOR_ELEMENT_BYTES,
     VectorIndexRequest,
     is_vector_index_object,
@@ -38,15 +38,15 @@ _INDEXABLE_COLUMN_SQL: Final = """SELECT t.name, c.name FROM pragma_table_list(?
 _IN_JSON_ARRAY_SQL: Final = "IN (SELECT value FROM json_each(?))"
 _COLUMNS_AWAITING_INDEX_SQL: Final = f"""SELECT r.rowid, t.rowid, c.cid,
     (SELECT count(*) FROM pragma_table_xinfo(t.name))
-    FROM {INDEX_REQUESTS_TABLE} AS r CROSS JOIN sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
+    FROM {INDEX_DDL_REQUESTS_TABLE} AS r CROSS JOIN sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
     WHERE t.type = 'table' AND r.table_name = t.name AND r.column_name = c.name"""
-_RENAME_COLUMN_IN_REQUEST_SQL: Final = f"""UPDATE OR REPLACE {INDEX_REQUESTS_TABLE} AS r
+_UPDATE_INDEX_REQUEST_NAMES_SQL: Final = f"""UPDATE OR REPLACE {INDEX_DDL_REQUESTS_TABLE} AS r
     SET table_name = t.name, column_name = c.name
     FROM sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c
     WHERE r.rowid = ?1 AND t.rowid = ?2 AND c.cid = ?3 AND (SELECT count(*) FROM pragma_table_xinfo(t.name)) = ?4
     AND NOT (r.table_name = t.name AND r.column_name = c.name)"""
 
-ColumnIdentity = Row
+RenameProofColumnId = Row
 """Identifies a column even after a rename.
 
 It holds the table's rowid in `sqlite_schema`, the column's number, and the table's column count.
@@ -59,7 +59,7 @@ class VectorIndexer:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._readability_checked_build_ids: set[int] = set()
-        self._unreadable_builds: dict[int, str] = {}
+        self._read_errors_by_build_id: dict[int, str] = {}
         self._columns_with_rebuilt_index: set[tuple[bytes, bytes]] = set()
         self._build_round_robin_counter = 0
         self._are_triggers_up_to_date = False
@@ -67,7 +67,7 @@ class VectorIndexer:
     def has_catalog_tables(self) -> bool:
         """Return whether the database has a vector index, or a queued request to create or drop one."""
         return any(
-            catalog.has_table(self._connection, one) for one in (INDEX_BUILDS_TABLE, INDEX_REQUESTS_TABLE)
+            catalog.has_table(self._connection, one) for one in (INDEX_BUILDS_TABLE, INDEX_DDL_REQUESTS_TABLE)
         )
 
     def run_maintenance_step(self) -> bool:
@@ -78,18 +78,18 @@ class VectorIndexer:
         """
         builds = catalog.read_index_builds(self._connection)
         if (obsolete := next((one for one in builds if _is_build_obsolete(one, builds)), None)) is not None:
-            self._drop_build(obsolete)
+            self._drop_index_build(obsolete)
         elif (outdated := self._find_build_with_outdated_triggers(builds)) is not None:
             self._recreate_outdated_triggers(outdated, builds)
         elif waiting := catalog.read_index_requests(self._connection, limit=1):
             self._execute_sql(
-                f"DELETE FROM {INDEX_REQUESTS_TABLE} WHERE rowid = (SELECT min(rowid) FROM {INDEX_REQUESTS_TABLE})"
+                f"DELETE FROM {INDEX_DDL_REQUESTS_TABLE} WHERE rowid = (SELECT min(rowid) FROM {INDEX_DDL_REQUESTS_TABLE})"
             )
             if waiting[0] is not None:
                 self._columns_with_rebuilt_index.discard(case_folded_column_key(waiting[0]))
                 self._apply_index_request(waiting[0], builds)
         elif (
-            unreadable := next((one for one in builds if not self._is_build_readable(one)), None)
+            unreadable := next((one for one in builds if not self._can_vec1_read_index(one)), None)
         ) is not None:
             self._rebuild_unreadable_index(unreadable)
         elif behind := [one for one in builds if self._has_indexing_backlog(one)]:
@@ -97,31 +97,31 @@ class VectorIndexer:
             self._index_pending_rows(behind[self._build_round_robin_counter % len(behind)])
         else:
             for table in (
-                (INDEX_REQUESTS_TABLE,)
+                (INDEX_DDL_REQUESTS_TABLE,)
                 if builds
-                else (INDEX_REQUESTS_TABLE, INDEX_BUILDS_TABLE, TRAINED_MODELS_TABLE)
+                else (INDEX_DDL_REQUESTS_TABLE, INDEX_BUILDS_TABLE, TRAINED_MODELS_TABLE)
             ):
                 self._execute_sql(f"DROP TABLE IF EXISTS {table}")
             return False
         return True
 
-    def read_columns_awaiting_index(self) -> dict[int, ColumnIdentity]:
+    def read_columns_awaiting_index(self) -> dict[int, RenameProofColumnId]:
         """Return the column that each queued index request refers to, keyed by the request's rowid.
 
         See `adapt_to_schema_change`.
         """
-        if not catalog.has_table(self._connection, INDEX_REQUESTS_TABLE):
+        if not catalog.has_table(self._connection, INDEX_DDL_REQUESTS_TABLE):
             return {}
         return {cast("int", row[0]): row[1:] for row in self._execute_sql(_COLUMNS_AWAITING_INDEX_SQL)}
 
-    def adapt_to_schema_change(self, requested: dict[int, ColumnIdentity]) -> None:
+    def adapt_to_schema_change(self, requested: dict[int, RenameProofColumnId]) -> None:
         """Adapt the indexes to a user's statement that has renamed something or created a trigger.
 
         Args:
             requested: The result of `read_columns_awaiting_index` before the statement.
         """
         for rowid, column in requested.items():
-            self._execute_sql(_RENAME_COLUMN_IN_REQUEST_SQL, rowid, *column)
+            self._execute_sql(_UPDATE_INDEX_REQUEST_NAMES_SQL, rowid, *column)
         for build in catalog.read_index_builds(self._connection):
             if build.table:
                 self._execute_statements(vector_schema.trigger_recreation_statements(self._connection, build))
@@ -147,38 +147,42 @@ class VectorIndexer:
             one.id > build.id and case_folded_column_key(one) == case_folded_column_key(build)
             for one in builds
         )
-        may_lack_rows = build.trained_rows and vector_schema.has_newer_user_trigger(self._connection, build)
+        may_lack_rows = build.trained_rows and vector_schema.has_user_trigger_firing_first(
+            self._connection, build
+        )
         self._execute_statements(vector_schema.trigger_recreation_statements(self._connection, build))
         if may_lack_rows and is_newest:
-            self._create_build(catalog.index_request_from_build(self._connection, build))
+            self._create_index_build(catalog.index_request_from_build(self._connection, build))
 
     def _apply_index_request(self, request: VectorIndexRequest, builds: list[IndexBuild]) -> None:
         if not request.dimensions:
             for build in builds:
                 if case_folded_column_key(build) == case_folded_column_key(request):
-                    self._drop_build(build)
+                    self._drop_index_build(build)
         elif not (is_vector_index_object(request.table) or request.table.lower().startswith("sqlite_")):
             for table, column in self._execute_sql(_INDEXABLE_COLUMN_SQL, request.table, request.column):
                 self._execute_sql("SAVEPOINT request")
                 try:
-                    self._create_build(msgspec.structs.replace(request, table=table, column=column))
+                    self._create_index_build(msgspec.structs.replace(request, table=table, column=column))
                 except (
                     apsw.SQLError,
                     UnicodeDecodeError,
                 ):  # a retry would fail too, and block later requests
                     self._execute_sql("ROLLBACK TO request")
 
-    def _create_build(self, request: VectorIndexRequest, problem: str = "") -> None:
+    def _create_index_build(self, request: VectorIndexRequest, problem: str = "") -> None:
         if request.model is not None:
-            problem = vec1.find_model_problem(request.model, request.metric, request.dimensions)
+            problem = vec1.describe_invalid_trained_model(request.model, request.metric, request.dimensions)
         if problem or request.model is None:
-            request = request.without_model()
+            request = request.as_untrained_request()
         else:
             request = msgspec.structs.replace(
                 request,
                 trained_rows=max(1, request.trained_rows),
                 probes=min(max(1, request.probes), limits.MAX_VECTOR_INDEX_BUCKETS),
-                oversampling=min(max(MIN_OVERSAMPLING, request.oversampling), limits.VECTOR_CANDIDATES),
+                oversampling=min(
+                    max(MIN_RERANK_CANDIDATES_PER_RESULT, request.oversampling), limits.VECTOR_CANDIDATES
+                ),
             )
         fields = (
             request.metric, request.dimensions, request.trained_rows, request.probes, request.oversampling,
@@ -193,14 +197,14 @@ class VectorIndexer:
             self._execute_sql(f"INSERT INTO {TRAINED_MODELS_TABLE} VALUES (?, ?)", build.id, request.model)
             self._execute_sql(vec1.create_table_sql(build.name), request.model)
 
-    def _drop_build(self, build: IndexBuild) -> None:
+    def _drop_index_build(self, build: IndexBuild) -> None:
         self._execute_statements(vector_schema.index_removal_statements(build))
         for table in (INDEX_BUILDS_TABLE, TRAINED_MODELS_TABLE):
             self._execute_sql(f"DELETE FROM {table} WHERE id = ?", build.id)
         self._readability_checked_build_ids.discard(build.id)  # the next build can get the same id
-        self._unreadable_builds.pop(build.id, None)
+        self._read_errors_by_build_id.pop(build.id, None)
 
-    def _is_build_readable(self, build: IndexBuild) -> bool:
+    def _can_vec1_read_index(self, build: IndexBuild) -> bool:
         """Return whether the vec1 extension can read this index version.
 
         Each is tested once, because another release of vec1 may have written it.
@@ -213,12 +217,12 @@ class VectorIndexer:
             except apsw.Error as error:
                 self._mark_build_unreadable(build, error)
             self._readability_checked_build_ids.add(build.id)
-        return build.id not in self._unreadable_builds
+        return build.id not in self._read_errors_by_build_id
 
     def _mark_build_unreadable(self, build: IndexBuild, error: apsw.Error) -> None:
         if not vec1.is_unreadable_index_error(error):
             raise error
-        self._unreadable_builds[build.id] = f"vec1 cannot use the index: {error}"
+        self._read_errors_by_build_id[build.id] = f"vec1 cannot use the index: {error}"
 
     def _rebuild_unreadable_index(self, build: IndexBuild) -> None:
         """Rebuild an unreadable index from its trained model and the table.
@@ -227,12 +231,12 @@ class VectorIndexer:
         """
         request, problem = (
             catalog.index_request_from_build(self._connection, build),
-            self._unreadable_builds[build.id],
+            self._read_errors_by_build_id[build.id],
         )
         if case_folded_column_key(build) in self._columns_with_rebuilt_index:
-            request = request.without_model()
-        self._drop_build(build)
-        self._create_build(request, problem)
+            request = request.as_untrained_request()
+        self._drop_index_build(build)
+        self._create_index_build(request, problem)
         self._columns_with_rebuilt_index.add(case_folded_column_key(build))
 
     def _has_indexing_backlog(self, build: IndexBuild) -> bool:

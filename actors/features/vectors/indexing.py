@@ -8,13 +8,13 @@ from typing import Final
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
 from raylite.actors.service.service import SpawnTask
-from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob, JobRunner
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
 
-_RETRY_BACKOFF: Final = Backoff(0.05, 60.0)
+_INDEX_STEP_RETRY_BACKOFF: Final = Backoff(0.05, 60.0)
 _MAX_INDEX_STEP_ATTEMPTS: Final = 14
 """How often a failing step of vector index maintenance is tried, which takes about three minutes in all.
 
@@ -22,20 +22,22 @@ Endless retries would keep the database from hibernating.
 """
 
 
-class IndexStepJob(InternalWriteJob):
+class IndexMaintenanceStepJob(InternalWriteJob):
     """One step of the vector indexer, in its own transaction."""
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
+    def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         """Run one bounded step of vector index maintenance on the primary's file."""
-        return file.run_with_engine(
-            lambda engine: engine.get_extension(VectorExtension).run_index_step(seconds, refusal)
+        return file.run_on_write_connection(
+            lambda engine: engine.get_extension(VectorExtension).run_index_maintenance_step(seconds, refusal)
         )
 
 
 class VectorIndexScheduler:
     """Queues the vector indexer's steps one at a time as writes, so that clients' writes run between them."""
 
-    def __init__(self, database_id: str, file: PrimaryFile, runner: JobRunner, spawn: SpawnTask) -> None:
+    def __init__(
+        self, database_id: str, file: PrimaryDatabaseFile, runner: JobRunner, spawn: SpawnTask
+    ) -> None:
         self._database_id, self._job_runner, self._spawn_task = database_id, runner, spawn
         self._vector_extension = file.engine.get_extension(VectorExtension)
         self._is_running = False
@@ -44,9 +46,9 @@ class VectorIndexScheduler:
         """Start the background indexing task if the indexer has work and the task is not running."""
         if self._vector_extension.has_indexing_work and not self._is_running:
             self._is_running = True
-            self._spawn_task(self._run_index_steps())
+            self._spawn_task(self._run_index_steps_until_done())
 
-    async def _run_index_steps(self) -> None:
+    async def _run_index_steps_until_done(self) -> None:
         failures = 0
         try:
             while self._vector_extension.has_indexing_work and failures < _MAX_INDEX_STEP_ATTEMPTS:
@@ -54,7 +56,7 @@ class VectorIndexScheduler:
                     failures = 0
                 else:
                     await asyncio.sleep(
-                        _RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
+                        _INDEX_STEP_RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
                     )
                     failures += 1
         finally:
@@ -67,7 +69,7 @@ class VectorIndexScheduler:
         """
         try:
             result, _ = await self._job_runner.run(
-                self._database_id, IndexStepJob(limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
+                self._database_id, IndexMaintenanceStepJob(limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
             )
         except Error:
             return False

@@ -11,14 +11,14 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL, squared_norm_sql
 from raylite.policies.sql.tokens import quote_identifier
 
-_TRIGGER_SUFFIXES: Final = ("insert", "update", "delete", "before_insert", "before_update")
+_TRIGGER_NAME_SUFFIXES: Final = ("insert", "update", "delete", "before_insert", "before_update")
 _UNIQUE_CONSTRAINTS_SQL: Final = """SELECT i.name, c.name, c.coll FROM pragma_index_list(?) AS i,
     pragma_index_xinfo(i.name) AS c
     WHERE i.origin != 'c' AND c.key"""
-_TRIGGERS_OF_BUILD_SQL: Final = (
+_VECTOR_INDEX_TRIGGERS_SQL: Final = (
     "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ? ORDER BY rowid"
 )
-_NEWER_USER_TRIGGER_SQL: Final = f"""SELECT 1 FROM sqlite_schema
+_USER_TRIGGER_FIRES_FIRST_SQL: Final = f"""SELECT 1 FROM sqlite_schema
     WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE AND {EXCLUDE_VECTOR_OBJECTS_SQL}
     AND rowid > (SELECT min(rowid) FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ?2) LIMIT 1"""
 
@@ -40,13 +40,17 @@ def index_removal_statements(build: IndexBuild) -> Iterator[str]:
     yield f"DROP TABLE IF EXISTS {build.name}"
 
 
-def has_newer_user_trigger(connection: Connection, build: IndexBuild) -> bool:
+def has_user_trigger_firing_first(connection: Connection, build: IndexBuild) -> bool:
     """Return whether a user's trigger runs before the vector index's triggers. SQLite runs the newest trigger first.
 
     Such a trigger can end the work on a row with `RAISE(IGNORE)` or a failure, although the row stays.
     """
     return bool(
-        list(connection.execute(_NEWER_USER_TRIGGER_SQL, (build.table, f"{build.name}_*"), can_cache=False))
+        list(
+            connection.execute(
+                _USER_TRIGGER_FIRES_FIRST_SQL, (build.table, f"{build.name}_*"), can_cache=False
+            )
+        )
     )
 
 
@@ -57,15 +61,16 @@ def trigger_recreation_statements(connection: Connection, build: IndexBuild) -> 
     """
     wanted = list(_create_trigger_statements(connection, build))
     stored = [
-        sql for (sql,) in connection.execute(_TRIGGERS_OF_BUILD_SQL, (f"{build.name}_*",), can_cache=False)
+        sql
+        for (sql,) in connection.execute(_VECTOR_INDEX_TRIGGERS_SQL, (f"{build.name}_*",), can_cache=False)
     ]
-    if stored == wanted and not has_newer_user_trigger(connection, build):
+    if stored == wanted and not has_user_trigger_firing_first(connection, build):
         return []
     return [*_drop_trigger_statements(build), *wanted]
 
 
 def _drop_trigger_statements(build: IndexBuild) -> Iterator[str]:
-    return (f"DROP TRIGGER IF EXISTS {build.name}_{one}" for one in _TRIGGER_SUFFIXES)
+    return (f"DROP TRIGGER IF EXISTS {build.name}_{one}" for one in _TRIGGER_NAME_SUFFIXES)
 
 
 def _create_trigger_statements(connection: Connection, build: IndexBuild) -> Iterator[str]:
@@ -82,7 +87,7 @@ def _create_trigger_statements(connection: Connection, build: IndexBuild) -> Ite
             _mark_rows_for_reindexing_sql(build, "SELECT old._rowid_ AS id"),
         )
         yield f"CREATE TRIGGER {name}_delete AFTER DELETE ON {table} BEGIN {mark_old} END"
-        yield from _conflict_trigger_statements(connection, build)
+        yield from _unique_conflict_triggers_sql(connection, build)
     yield f"CREATE TRIGGER {name}_insert AFTER INSERT ON {table} BEGIN {check} {mark_new} END"
     body = f"{check} {mark_old} {mark_new}"
     yield f"CREATE TRIGGER {name}_update AFTER UPDATE ON {table} WHEN {is_changed} BEGIN {body} END"
@@ -100,7 +105,7 @@ def _mark_rows_for_reindexing_sql(build: IndexBuild, select: str) -> str:
     )
 
 
-def _conflict_trigger_statements(connection: Connection, build: IndexBuild) -> Iterator[str]:
+def _unique_conflict_triggers_sql(connection: Connection, build: IndexBuild) -> Iterator[str]:
     """Yield SQL for the triggers that mark a row for reindexing when a new row conflicts with it.
 
     They are needed because REPLACE fires no delete trigger.

@@ -30,9 +30,9 @@ _ARGUMENT_COUNTS_BY_FUNCTION: Final = {
     "vec1_cos_distance": 2, "vec1_l2_distance": 2, "vec1_to_json": 1, "vec1_to_json_f": 1, "vec1_to_json_i": 1,
 }  # fmt: skip
 """The vec1 extension's scalar functions that a CHECK constraint can call, with their numbers of arguments."""
-_MODEL_HEADER: Final = struct.Struct(">6I")
+_TRAINED_MODEL_HEADER_STRUCT: Final = struct.Struct(">6I")
 """The binary header of a trained vec1 model: version, flags, dimensions, codebooks, buckets and metric."""
-_MODEL_VERSION: Final = 4
+_TRAINED_MODEL_FORMAT_VERSION: Final = 4
 _REQUIRED_MODEL_FLAGS: Final = 1
 """The flags that a model's header must have: product quantization of whole vectors, without a rotation."""
 _DISTANCE_METRIC_CODES: Final = {"l2": 1, "cosine": 2}
@@ -49,7 +49,7 @@ def load_extension(connection: Connection) -> None:
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
 
 
-def load_restricted_extension(connection: Connection) -> None:
+def load_extension_for_user_sql(connection: Connection) -> None:
     """Load the vec1 extension, if APSW has it, without the functions and modules that users' SQL must not use.
 
     The functions are replaced rather than denied, because the authorizer does not see a call in a DEFAULT clause.
@@ -58,10 +58,10 @@ def load_restricted_extension(connection: Connection) -> None:
         return
     load_extension(connection)
     connection.create_module("vec1cat", None)
-    _override_from_json_function(connection)
+    _override_vec1_from_json(connection)
     for name in _REFUSED_FUNCTION_ADVICE:
         for arguments in (1, 2):
-            connection.create_scalar_function(name, partial(_refuse_function, name), arguments)
+            connection.create_scalar_function(name, partial(_raise_function_not_allowed, name), arguments)
 
 
 def add_scalar_functions(connection: apsw.Connection) -> None:
@@ -82,10 +82,10 @@ def add_scalar_functions(connection: apsw.Connection) -> None:
     for name, count in _ARGUMENT_COUNTS_BY_FUNCTION.items():
         sql = f"SELECT {name}({', '.join('?' * count)})"
         connection.create_scalar_function(name, partial(call, sql), count, flags=apsw.SQLITE_INNOCUOUS)
-    _override_from_json_function(connection)
+    _override_vec1_from_json(connection)
 
 
-def _override_from_json_function(connection: Connection) -> None:
+def _override_vec1_from_json(connection: Connection) -> None:
     """Replace `vec1_from_json`, which reports bad JSON as a lack of memory, and parses a constant for each row."""
     flags = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
     connection.create_scalar_function("vec1_from_json", _vector_from_json, 1, flags=flags)
@@ -104,7 +104,7 @@ def _vector_from_json(*values: apsw.SQLiteValue) -> bytes | None:
     raise apsw.SQLError("vec1_from_json: the argument must be text with a JSON array of one or more numbers")
 
 
-def _refuse_function(name: str, *_: object) -> NoReturn:
+def _raise_function_not_allowed(name: str, *_: object) -> NoReturn:
     raise NotAllowed(f"the function {name}", _REFUSED_FUNCTION_ADVICE[name])
 
 
@@ -115,16 +115,16 @@ def create_table_sql(name: str) -> str:
     )
 
 
-def find_model_problem(model: bytes, metric: str, dimensions: int) -> str:
+def describe_invalid_trained_model(model: bytes, metric: str, dimensions: int) -> str:
     """Return why a trained vector index model is unsafe to pass to vec1, or "" if it is valid.
 
     Only the kind of model that raylite trains is accepted.
     """
-    if len(model) < _MODEL_HEADER.size:
+    if len(model) < _TRAINED_MODEL_HEADER_STRUCT.size:
         return "the model is truncated"
-    version, flags, elements, codebooks, buckets, distance = _MODEL_HEADER.unpack_from(model)
-    if version != _MODEL_VERSION:
-        return f"the model has vec1's format {version}, but this release of raylite reads format {_MODEL_VERSION}"
+    version, flags, elements, codebooks, buckets, distance = _TRAINED_MODEL_HEADER_STRUCT.unpack_from(model)
+    if version != _TRAINED_MODEL_FORMAT_VERSION:
+        return f"the model has vec1's format {version}, but this release of raylite reads format {_TRAINED_MODEL_FORMAT_VERSION}"
     if (flags, elements, distance) != (_REQUIRED_MODEL_FLAGS, dimensions, _DISTANCE_METRIC_CODES[metric]):
         return "the model was not trained for this index"
     if not (
@@ -133,10 +133,10 @@ def find_model_problem(model: bytes, metric: str, dimensions: int) -> str:
     ):
         return "the model's header is corrupt"
     values = _CENTROIDS_PER_CODEBOOK * codebooks * -(-elements // codebooks) + buckets * elements
-    if len(model) != _MODEL_HEADER.size + VECTOR_ELEMENT_BYTES * values:
+    if len(model) != _TRAINED_MODEL_HEADER_STRUCT.size + VECTOR_ELEMENT_BYTES * values:
         return "the model has the wrong size"
     limit = MAX_SQUARED_NORM**0.5
-    if not all(abs(one) <= limit for one in array("f", model[_MODEL_HEADER.size :])):
+    if not all(abs(one) <= limit for one in array("f", model[_TRAINED_MODEL_HEADER_STRUCT.size :])):
         return "the model contains NaN, infinity or a value that is too large"
     with closing(apsw.Connection(":memory:")) as scratch:
         try:

@@ -11,14 +11,14 @@ class Kernel(Protocol):
     """The system calls that the `linux` and `macos` modules implement. `Machine` documents them in full.
 
     Attributes:
-        BOOT_CLOCK: The id of a monotonic clock that keeps counting while the machine is suspended.
+        BOOTTIME_CLOCK_ID: The id of a monotonic clock that keeps counting while the machine is suspended.
         HAS_STRONG_MEMORY_ORDER: Whether the processor keeps loads in order and stores in order without a barrier.
     """
 
-    BOOT_CLOCK: int
+    BOOTTIME_CLOCK_ID: int
     HAS_STRONG_MEMORY_ORDER: bool
 
-    def adjust_process_defaults(self) -> None:
+    def raise_open_file_limit(self) -> None:
         """Change the process defaults that are too restrictive for raylite, such as the limit on open files."""
 
     def boot_id(self) -> str:
@@ -30,10 +30,10 @@ class Kernel(Protocol):
     def sync(self, descriptor: int) -> None:
         """Make a file with all its metadata, or the names in a directory, durable."""
 
-    def allocate(self, descriptor: int, offset: int, size: int) -> None:
+    def preallocate_file(self, descriptor: int, offset: int, size: int) -> None:
         """Extend a file to at least `offset + size` bytes, and reserve disk blocks for the new part."""
 
-    def wait_until_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
+    def wait_for_descriptor_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
         """Wait until a descriptor can be read or written. Return False after `seconds`."""
 
     def listen_on_unix_socket(self, name: str) -> socket.socket | None:
@@ -42,19 +42,19 @@ class Kernel(Protocol):
     def connect_to_unix_socket(self, name: str) -> socket.socket | None:
         """Connect to this user's Unix socket `name`. Return None if the caller must use TCP."""
 
-    def set_tcp_timeout(self, connected: socket.socket, seconds: int) -> None:
+    def set_tcp_ack_timeout(self, connected: socket.socket, seconds: int) -> None:
         """Make a TCP connection fail once the peer has acknowledged nothing for about `seconds`."""
 
-    def limit_memory(self, extra_bytes: int) -> bool:
+    def limit_address_space_growth(self, extra_bytes: int) -> bool:
         """Limit the growth of this process's address space to `extra_bytes`. Return False if unsupported."""
 
     def inherit_oom_score(self) -> None:
         """Make the OOM killer treat this process like its parent, where possible."""
 
-    def release_memory(self) -> None:
+    def release_free_heap_pages(self) -> None:
         """Return the heap's free pages to the operating system."""
 
-    def name_thread(self, name: str) -> None:
+    def set_current_thread_name(self, name: str) -> None:
         """Name the calling thread, so that `thread_cpu_usage` can find it."""
 
     def thread_cpu_usage(self, pid: int, name: str) -> tuple[int | None, float]:

@@ -12,7 +12,7 @@ import threading
 import time
 from pathlib import Path
 
-BOOT_CLOCK: int = time.CLOCK_BOOTTIME
+BOOTTIME_CLOCK_ID: int = time.CLOCK_BOOTTIME
 HAS_STRONG_MEMORY_ORDER = os.uname().machine == "x86_64"
 
 _PEER_CREDENTIALS_STRUCT = struct.Struct("iII")
@@ -20,7 +20,7 @@ _PEER_CREDENTIALS_STRUCT = struct.Struct("iII")
 _MAX_THREAD_NAME_BYTES = 15
 
 
-def adjust_process_defaults() -> None:
+def raise_open_file_limit() -> None:
     """Do nothing, because the process defaults of Linux suit raylite."""
 
 
@@ -39,12 +39,12 @@ def sync(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
-def allocate(descriptor: int, offset: int, size: int) -> None:
+def preallocate_file(descriptor: int, offset: int, size: int) -> None:
     """Reserve disk blocks for a range of a file."""
     os.posix_fallocate(descriptor, offset, size)
 
 
-def wait_until_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
+def wait_for_descriptor_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
     """Return whether the descriptor becomes ready within `seconds`. This uses `poll`, which accepts any descriptor."""
     poller = select.poll()
     poller.register(descriptor, select.POLLOUT if writing else select.POLLIN)
@@ -82,7 +82,7 @@ def connect_to_unix_socket(name: str) -> socket.socket | None:
     return None
 
 
-def set_tcp_timeout(connected: socket.socket, seconds: int) -> None:
+def set_tcp_ack_timeout(connected: socket.socket, seconds: int) -> None:
     """Limit the time for which data or keepalive probes can stay unacknowledged."""
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, seconds * 1000)
@@ -90,7 +90,7 @@ def set_tcp_timeout(connected: socket.socket, seconds: int) -> None:
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, seconds // 3)
 
 
-def limit_memory(extra_bytes: int) -> bool:
+def limit_address_space_growth(extra_bytes: int) -> bool:
     """Limit the growth of this process's address space to `extra_bytes`. An existing lower limit is kept."""
     used_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     soft, hard = resource.getrlimit(resource.RLIMIT_AS)
@@ -106,7 +106,7 @@ def inherit_oom_score() -> None:
         Path("/proc/self/oom_score_adj").write_text(score)
 
 
-def release_memory() -> None:
+def release_free_heap_pages() -> None:
     """Call glibc's `malloc_trim`. Other C libraries release memory without it."""
     import ctypes  # noqa: PLC0415 - child processes import this module, and must start quickly
 
@@ -114,7 +114,7 @@ def release_memory() -> None:
         trim(ctypes.c_size_t(0))
 
 
-def name_thread(name: str) -> None:
+def set_current_thread_name(name: str) -> None:
     """Name the calling thread. Its id is appended, because the threads that it starts inherit the name."""
     with contextlib.suppress(OSError):
         Path("/proc/thread-self/comm").write_text(_thread_name_with_id(name, str(threading.get_native_id())))

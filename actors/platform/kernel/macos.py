@@ -17,7 +17,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
-BOOT_CLOCK: int = time.CLOCK_MONOTONIC_RAW
+BOOTTIME_CLOCK_ID: int = time.CLOCK_MONOTONIC_RAW
 """The id of a monotonic clock that keeps counting while the machine sleeps.
 
 On macOS, `CLOCK_MONOTONIC_RAW` does that, unlike `time.monotonic` and Linux's `CLOCK_MONOTONIC_RAW`.
@@ -30,7 +30,9 @@ _F_ALLOCATEALL: Final = 4
 _F_PEOFPOSMODE: Final = 3
 _FSTORE_STRUCT = struct.Struct("=Iiqqq")
 """`fstore_t`: flags, position mode, offset, length, and the bytes that were allocated."""
-_UNSUPPORTED_ERRNOS: Final = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL))
+_OPERATION_UNSUPPORTED_ERRNOS: Final = frozenset(
+    (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+)
 """The error numbers with which different file systems reject an unsupported `fcntl` command."""
 
 _TCP_KEEPALIVE: Final = 0x10
@@ -44,7 +46,7 @@ _FD_SETSIZE: Final = 1024
 _ZERO_FILL_BLOCK_BYTES: Final = 1 << 20
 
 
-def adjust_process_defaults() -> None:
+def raise_open_file_limit() -> None:
     """Raise the limit on open files. The default of 256 is too low for a process that runs many databases."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _OPEN_MAX if hard == resource.RLIM_INFINITY else min(_OPEN_MAX, hard)
@@ -82,7 +84,7 @@ def sync(descriptor: int) -> None:
         except InterruptedError:  # older versions of Python do not repeat `fcntl` after a signal
             continue
         except OSError as error:
-            if error.errno not in _UNSUPPORTED_ERRNOS:
+            if error.errno not in _OPERATION_UNSUPPORTED_ERRNOS:
                 raise
             os.fsync(descriptor)
         return
@@ -93,7 +95,7 @@ def sync_data(descriptor: int) -> None:
     sync(descriptor)
 
 
-def allocate(descriptor: int, offset: int, size: int) -> None:
+def preallocate_file(descriptor: int, offset: int, size: int) -> None:
     """Reserve disk blocks from the end of a file to the end of a range, and extend the file over them."""
     start, end = os.fstat(descriptor).st_size, offset + size
     if start >= end:
@@ -103,7 +105,7 @@ def allocate(descriptor: int, offset: int, size: int) -> None:
             descriptor, _F_PREALLOCATE, _FSTORE_STRUCT.pack(_F_ALLOCATEALL, _F_PEOFPOSMODE, 0, end - start, 0)
         )
     except OSError as error:
-        if error.errno not in _UNSUPPORTED_ERRNOS:
+        if error.errno not in _OPERATION_UNSUPPORTED_ERRNOS:
             raise
         while start < end:
             start += os.pwrite(descriptor, bytes(min(_ZERO_FILL_BLOCK_BYTES, end - start)), start)
@@ -111,7 +113,7 @@ def allocate(descriptor: int, offset: int, size: int) -> None:
         os.ftruncate(descriptor, end)
 
 
-def wait_until_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
+def wait_for_descriptor_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
     """Return whether the descriptor becomes ready within `seconds`.
 
     This uses `select` where possible, because `poll` rejects terminals and misses the end of a named pipe.
@@ -132,7 +134,7 @@ def connect_to_unix_socket(name: str) -> socket.socket | None:
     return None
 
 
-def set_tcp_timeout(connected: socket.socket, seconds: int) -> None:
+def set_tcp_ack_timeout(connected: socket.socket, seconds: int) -> None:
     """Limit the time for which data or keepalive probes can stay unacknowledged."""
     for level, option, value in (
         (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -145,7 +147,7 @@ def set_tcp_timeout(connected: socket.socket, seconds: int) -> None:
             connected.setsockopt(level, option, value)
 
 
-def limit_memory(extra_bytes: int) -> bool:
+def limit_address_space_growth(extra_bytes: int) -> bool:
     """Set no memory limit and return False, because `RLIMIT_AS` is unreliable on macOS."""
     return False
 
@@ -154,11 +156,11 @@ def inherit_oom_score() -> None:
     """Do nothing. macOS has no OOM killer score."""
 
 
-def release_memory() -> None:
+def release_free_heap_pages() -> None:
     """Do nothing. The allocator releases free pages by itself."""
 
 
-def name_thread(name: str) -> None:
+def set_current_thread_name(name: str) -> None:
     """Leave the thread unnamed, because on macOS only root can inspect the threads of another process."""
 
 

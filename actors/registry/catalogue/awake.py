@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Generator
 
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
-from raylite.policies.hosting import GuestConfig
+from raylite.policies.hosting import PrimaryOrReplicaConfig
 from raylite.policies.system import (
     PrimaryConfig,
     ReplicaConfig,
@@ -32,7 +32,7 @@ class AwakeDatabases:
         self.dedicated_database_names: dict[str, None] = {}
         self.hosted_database_count = 0
         self._names_by_id: dict[str, str] = {}
-        self._guests_by_host: dict[str, dict[str, None]] = {}
+        self._actor_names_by_host: dict[str, dict[str, None]] = {}
         self._reserved_host_by_actor: dict[str, str] = {}
 
     def update_entry(self, name: str, entry: DatabaseEntry | None) -> None:
@@ -40,16 +40,16 @@ class AwakeDatabases:
         if (before := self.entries_by_name.pop(name, None)) is not None:
             del self._names_by_id[before.database_id]
             self.dedicated_database_names.pop(name, None)
-            self.hosted_database_count -= bool(before.primary_host)
+            self.hosted_database_count -= bool(before.primary_host_actor)
             for actor, host in before.hosts_by_actor.items():
-                del self._guests_by_host[host][actor]
+                del self._actor_names_by_host[host][actor]
         if entry is not None and not entry.is_hibernating:
             self.entries_by_name[name], self._names_by_id[entry.database_id] = entry, name
-            self.hosted_database_count += bool(entry.primary_host)
-            if entry.state is DatabaseState.ACTIVE and not entry.primary_host:
+            self.hosted_database_count += bool(entry.primary_host_actor)
+            if entry.state is DatabaseState.ACTIVE and not entry.primary_host_actor:
                 self.dedicated_database_names[name] = None
             for actor, host in entry.hosts_by_actor.items():
-                self._guests_by_host.setdefault(host, {})[actor] = None
+                self._actor_names_by_host.setdefault(host, {})[actor] = None
 
     def find_by_id(self, database_id: str) -> DatabaseEntry | None:
         """Return the awake database with this id."""
@@ -61,27 +61,27 @@ class AwakeDatabases:
         return entry.hosts_by_actor.get(actor, "") if entry else ""
 
     @property
-    def occupied_hosts(self) -> list[str]:
+    def non_empty_host_names(self) -> list[str]:
         """The names of the host actors that run at least one primary or replica."""
-        return [host for host, guests in self._guests_by_host.items() if guests]
+        return [host for host, guests in self._actor_names_by_host.items() if guests]
 
-    def guests(self, host: str) -> list[str]:
+    def actors_assigned_to_host(self, host: str) -> list[str]:
         """Return the names of the primaries and replicas that are assigned to a host actor."""
-        return [*self._guests_by_host.get(host, ())]
+        return [*self._actor_names_by_host.get(host, ())]
 
-    def guest_configs(self, host: str) -> tuple[GuestConfig, ...]:
+    def actor_configs_for_host(self, host: str) -> tuple[PrimaryOrReplicaConfig, ...]:
         """Return the configurations of the primaries and replicas assigned to a host actor, primaries first."""
         return tuple(
-            guest_config(self.entries_by_name[database_of_actor(one)], one)
-            for one in sorted(self.guests(host))
+            primary_or_replica_config(self.entries_by_name[database_of_actor(one)], one)
+            for one in sorted(self.actors_assigned_to_host(host))
         )
 
-    def occupied_slot_count(self, host: str) -> int:
+    def used_and_reserved_slot_count(self, host: str) -> int:
         """Return the number of primaries and replicas that occupy or have reserved a slot in a host actor.
 
         If `host` is "", count the databases that have or have reserved dedicated actors instead.
         """
-        placed = self._guests_by_host.get(host, {}) if host else self.dedicated_database_names
+        placed = self._actor_names_by_host.get(host, {}) if host else self.dedicated_database_names
         return len(placed) + sum(one == host for one in self._reserved_host_by_actor.values())
 
     @contextlib.contextmanager
@@ -105,7 +105,7 @@ def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryCo
     return PrimaryConfig(entry.database_id, entry.name, entry.members, entry.region, directory, lock_seconds)
 
 
-def guest_config(entry: DatabaseEntry, actor: str) -> GuestConfig:
+def primary_or_replica_config(entry: DatabaseEntry, actor: str) -> PrimaryOrReplicaConfig:
     """Return the configuration of a database's primary or replica."""
     if actor == primary_name(entry.name):
         return primary_config(entry)

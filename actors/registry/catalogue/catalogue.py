@@ -19,7 +19,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.policies.query import (
-    NEEDS_WRITER,
+    RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
     Mode,
@@ -42,7 +42,7 @@ _CLEAR_MEMBERS_SQL = (
     f"members = NULL, hosts = '{{}}', state = iif({_IS_AWAKE_SQL_CONDITION}, 'recovering', 'creating')"
 )
 
-RunQuery = Callable[[Query], Awaitable[Answer | Failure]]
+CatalogueQueryRunner = Callable[[Query], Awaitable[Answer | Failure]]
 
 
 class Tombstone(msgspec.Struct, frozen=True):
@@ -66,14 +66,14 @@ class DeletedDatabase(msgspec.Struct, frozen=True):
     tombstone: Tombstone
 
 
-_UNDELETE_COLUMNS = ", ".join(DeletedDatabase.__struct_fields__[:-1])
+_COLUMNS_KEPT_FOR_UNDELETE = ", ".join(DeletedDatabase.__struct_fields__[:-1])
 """The columns of a database's catalogue entry that are kept after its deletion, so that undelete can restore them."""
 
 
 class Catalogue:
     """The tables of databases and tombstones. A write is durable when its method returns."""
 
-    def __init__(self, database_id: str, run_query: RunQuery) -> None:
+    def __init__(self, database_id: str, run_query: CatalogueQueryRunner) -> None:
         self._catalogue_database_id, self._run_query = database_id, run_query
 
     async def migrate(self) -> None:
@@ -152,7 +152,7 @@ class Catalogue:
     async def find_by_id(self, database_id: str) -> DatabaseEntry | None:
         """Return the database with this id, or None."""
         rows = await self.run(f"{_SELECT_DATABASES_SQL} WHERE id = ?", database_id)
-        return _decode_entry(rows[0]) if rows else None
+        return _decode_database_entry(rows[0]) if rows else None
 
     async def get_by_id_or_name(self, key: str) -> DatabaseEntry:
         """Return the database with this id, former id or name, in that order. Raises `DatabaseNotFound`."""
@@ -164,7 +164,7 @@ class Catalogue:
         rows = await self.run(f"{_SELECT_DATABASES_SQL} WHERE id = {database_id}", key)
         if not rows:
             raise DatabaseNotFound(key)
-        return _decode_entry(rows[0])
+        return _decode_database_entry(rows[0])
 
     async def get_by_name(self, name: str) -> DatabaseEntry:
         """Return the database with this name, or raise `DatabaseNotFound`."""
@@ -177,9 +177,9 @@ class Catalogue:
         """Return the database with this name, or None. With `after_writes`, the read waits for the queued writes."""
         select = Statement(f"{_SELECT_DATABASES_SQL} WHERE name = ?", (name,))
         rows = await self._run_statements(select, expect_read=not after_writes)
-        return _decode_entry(rows[0]) if rows else None
+        return _decode_database_entry(rows[0]) if rows else None
 
-    async def existing_ids(self, database_ids: Sequence[str]) -> set[str]:
+    async def filter_existing_database_ids(self, database_ids: Sequence[str]) -> set[str]:
         """Return the subset of `database_ids` that exist in the catalogue."""
         ids = msgspec.json.encode(database_ids).decode()
         rows = await self.run("SELECT id FROM databases WHERE id IN (SELECT value FROM json_each(?))", ids)
@@ -188,7 +188,7 @@ class Catalogue:
     async def database_ids(self) -> list[str]:
         """Return the ids of all databases."""
         found: list[str] = []
-        select = f"SELECT id FROM databases WHERE id > ? ORDER BY id LIMIT {limits.CATALOGUE_PAGE_ROWS}"
+        select = f"SELECT id FROM databases WHERE id > ? ORDER BY id LIMIT {limits.CATALOGUE_ROWS_PER_QUERY}"
         while rows := await self.run(select, found[-1] if found else ""):
             found += (str(row[0]) for row in rows)
         return found
@@ -197,7 +197,7 @@ class Catalogue:
         """Return all databases, or only the awake ones, sorted by name."""
         found: list[DatabaseEntry] = []
         while part := await self.list_page(
-            found[-1].name if found else "", limits.CATALOGUE_PAGE_ROWS, awake=awake
+            found[-1].name if found else "", limits.CATALOGUE_ROWS_PER_QUERY, awake=awake
         ):
             found += part
         return found
@@ -208,7 +208,7 @@ class Catalogue:
         """Return one page of databases, sorted by name. See `Registry.page`."""
         condition, values = _name_filter_sql_condition(pattern, awake)
         select = f"{_SELECT_DATABASES_SQL} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
-        return [_decode_entry(row) for row in await self.run(select, after, *values, limit, offset)]
+        return [_decode_database_entry(row) for row in await self.run(select, after, *values, limit, offset)]
 
     async def count(self, pattern: str = "", *, awake: bool = False) -> int:
         """Return the number of databases that match a GLOB pattern. Counting all databases needs no table scan."""
@@ -224,7 +224,7 @@ class Catalogue:
         """Return one page of the databases in which one of the followers is a member, sorted by name."""
         condition, values = _has_follower_sql_condition(followers)
         select = f"{_SELECT_DATABASES_SQL} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
-        return [_decode_entry(row) for row in await self.run(select, after, *values, limit)]
+        return [_decode_database_entry(row) for row in await self.run(select, after, *values, limit)]
 
     async def count_databases_using_followers(self, followers: Collection[str]) -> int:
         """Return the number of databases in which one of the followers is a member."""
@@ -255,8 +255,8 @@ class Catalogue:
         await self._run_statements(
             Statement(insert, (entry.database_id, members, deleted_us)),
             Statement(
-                f"INSERT OR IGNORE INTO former (id, became, {_UNDELETE_COLUMNS})"
-                f" SELECT id, '', {_UNDELETE_COLUMNS} FROM databases WHERE id = ?",
+                f"INSERT OR IGNORE INTO former (id, became, {_COLUMNS_KEPT_FOR_UNDELETE})"
+                f" SELECT id, '', {_COLUMNS_KEPT_FOR_UNDELETE} FROM databases WHERE id = ?",
                 (entry.database_id,),
             ),
             Statement("DELETE FROM databases WHERE id = ?", (entry.database_id,)),
@@ -273,7 +273,7 @@ class Catalogue:
         """Return one page of tombstones, oldest first, of deleted databases whose data the followers may still hold."""
         rows = await self.run(
             "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
-            limits.CATALOGUE_PAGE_ROWS,
+            limits.CATALOGUE_ROWS_PER_QUERY,
         )
         return [_decode_tombstone(row) for row in rows]
 
@@ -281,13 +281,13 @@ class Catalogue:
         """Record that all followers have dropped a deleted database."""
         await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
-    async def find_last_deleted(self, name: str) -> DeletedDatabase | None:
+    async def find_last_deleted_database(self, name: str) -> DeletedDatabase | None:
         """Return the deleted database with this id, or the last one deleted under this name.
 
         Skip restored databases.
         """
         rows = await self.run(
-            f"SELECT {_UNDELETE_COLUMNS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
+            f"SELECT {_COLUMNS_KEPT_FOR_UNDELETE}, id, members, deleted_us FROM former JOIN deleted USING (id) "
             "WHERE (?1 IN (id, name) OR id = (SELECT became FROM former WHERE id = ?1)) AND became = '' "
             "ORDER BY former.rowid DESC LIMIT 1",  # a clock may have been wrong
             name,
@@ -363,7 +363,7 @@ class Catalogue:
             self._catalogue_database_id, mode, statements, "", seconds, True, expect_read=expect_read
         )
         answer = await self._run_query(query)
-        if expect_read and answer == NEEDS_WRITER:
+        if expect_read and answer == RESEND_AS_WRITE_RESPONSE:
             return await self._run_statements(*statements)
         if isinstance(answer, Failure):
             raise error_from_failure(answer)
@@ -420,11 +420,11 @@ def _decode_recovery_point(encoded: Value) -> RecoveryPoint | None:
         ) from error
 
 
-def _decode_fork(parent: Value, bookmark: Value, time_us: Value) -> Fork | None:
+def _decode_fork_origin(parent: Value, bookmark: Value, time_us: Value) -> Fork | None:
     return Fork(str(parent), str(bookmark), time_us) if isinstance(time_us, int) else None
 
 
-def _decode_entry(row: tuple[Value, ...]) -> DatabaseEntry:
+def _decode_database_entry(row: tuple[Value, ...]) -> DatabaseEntry:
     database_id, name, members, region, replicas, replication, created_us = row[:7]
     state_name, placement, hosts, *fork, rebuilt = row[7:]
     assert isinstance(created_us, int), "the table is STRICT"
@@ -437,10 +437,14 @@ def _decode_entry(row: tuple[Value, ...]) -> DatabaseEntry:
         _decode_regions(replicas),
         str(replication),
         created_us,
-        _decode_fork(*fork),
+        _decode_fork_origin(*fork),
         not state.is_awake,
         _decode_recovery_point(rebuilt),
         str(placement),
         state=state,
     )
-    return entry if hosts == "{}" else entry.with_hosts(msgspec.json.decode(str(hosts), type=dict[str, str]))
+    return (
+        entry
+        if hosts == "{}"
+        else entry.with_host_actor_assignments(msgspec.json.decode(str(hosts), type=dict[str, str]))
+    )

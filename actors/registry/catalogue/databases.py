@@ -41,7 +41,7 @@ class DatabaseEntryStore:
         )
         self._locks_by_name: dict[str, asyncio.Lock] = {}
         self._lock_refcounts_by_name: Counter[str] = Counter()
-        self._names_needing_reload: set[str] = set()
+        self._possibly_stale_database_names: set[str] = set()
 
     async def load_awake_databases(self) -> None:
         """Read the awake databases from the catalogue."""
@@ -53,24 +53,26 @@ class DatabaseEntryStore:
         """Whether a task holds or awaits the lock of any database."""
         return bool(self._locks_by_name)
 
-    def find_active(self, name: str) -> DatabaseEntry | None:
+    def find_active_database(self, name: str) -> DatabaseEntry | None:
         """Return the database if it is known to be active. This needs no lock."""
         entry = self.awake_databases.entries_by_name.get(name)
         return (
             entry
-            if entry and entry.state is DatabaseState.ACTIVE and name not in self._names_needing_reload
+            if entry
+            and entry.state is DatabaseState.ACTIVE
+            and name not in self._possibly_stale_database_names
             else None
         )
 
     async def get(self, name: str, database_id: str = "") -> DatabaseEntry:
         """Return the database with this name, and with this id if one is given. Raises `DatabaseNotFound`."""
-        entry = self.find_active(name) or await self.catalogue.get_by_name(name)
+        entry = self.find_active_database(name) or await self.catalogue.get_by_name(name)
         if database_id not in ("", entry.database_id):
             raise DatabaseNotFound(name)
         return entry
 
     @contextlib.asynccontextmanager
-    async def lock_name(self, name: str) -> AsyncGenerator[None]:
+    async def lock_database_name(self, name: str) -> AsyncGenerator[None]:
         """Hold the lock of a database name during the block. Meanwhile the in-memory entry for that name is current."""
         lock = self._locks_by_name.setdefault(name, asyncio.Lock())
         self._lock_refcounts_by_name[name] += 1
@@ -82,7 +84,7 @@ class DatabaseEntryStore:
                 reason = f"an earlier change to the database did not finish within {_DATABASE_LOCK_TIMEOUT_SECONDS:g} s"
                 raise Unreachable(f"database {name!r}", reason) from None
             try:
-                if name in self._names_needing_reload:
+                if name in self._possibly_stale_database_names:
                     await self._reload_entry(name)
                 yield
             finally:
@@ -93,9 +95,9 @@ class DatabaseEntryStore:
                 del self._locks_by_name[name], self._lock_refcounts_by_name[name]
 
     @contextlib.asynccontextmanager
-    async def lock_entry(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
+    async def lock_and_get_current_entry(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
         """Lock a database and yield its current entry. Raise `DatabaseNotFound` if it has been deleted."""
-        async with self.lock_name(entry.name):
+        async with self.lock_database_name(entry.name):
             yield await self.get(entry.name, entry.database_id)
 
     async def record_members(self, database_id: str, members: Members) -> None:
@@ -125,7 +127,7 @@ class DatabaseEntryStore:
             await self.catalogue.delete(entry, deleted_us)
         self.awake_databases.update_entry(entry.name, None)
 
-    async def record_rebuild(self, entry: DatabaseEntry, rebuilt: RecoveryPoint) -> None:
+    async def record_database_rebuild(self, entry: DatabaseEntry, rebuilt: RecoveryPoint) -> None:
         """Record that a database has lost its log, with the recovery point from which its new log continues."""
         with self._mark_for_reload_on_error(entry.name):
             await self.catalogue.record_database_rebuild(entry.database_id, rebuilt)
@@ -136,10 +138,10 @@ class DatabaseEntryStore:
         try:
             yield
         except BaseException:  # a cancelled write may commit too
-            self._names_needing_reload.add(name)
+            self._possibly_stale_database_names.add(name)
             self._on_write_in_doubt(name)
             raise
 
     async def _reload_entry(self, name: str) -> None:
         self.awake_databases.update_entry(name, await self.catalogue.find_by_name(name, after_writes=True))
-        self._names_needing_reload.discard(name)
+        self._possibly_stale_database_names.discard(name)

@@ -55,7 +55,7 @@ class CataloguePrimary(Primary):
         """Return the registry itself, which this primary calls without Ray."""
         return self._registry
 
-    async def on_open(self) -> None:
+    async def on_database_opened(self) -> None:
         """Let the registry open the catalogue, now that queries can run."""
         await self._on_ready_for_queries()
 
@@ -66,7 +66,7 @@ class CataloguePrimary(Primary):
 
     async def execute(self, query: Query) -> Answer | Failure:
         """Run one of the registry's queries on the catalogue's database."""
-        return await self._submit_when_open(query)
+        return await self._run_query_when_database_open(query)
 
     @property
     def epoch(self) -> int:
@@ -80,7 +80,7 @@ class CataloguePrimary(Primary):
 
     def time_us(self) -> int:
         """Return the current Unix time in microseconds, according to the clocks of a majority of followers."""
-        return self._time_us()
+        return self._log_timestamp_us()
 
     def has_quorum(self) -> bool:
         """Return whether a quorum of the catalogue's followers responds. Assume so unless known otherwise."""
@@ -91,5 +91,5 @@ class CataloguePrimary(Primary):
         """Return whether the catalogue's archive in cold storage conflicts with this primary's log."""
         return (
             self.archive_manager is not None
-            and await self.archive_manager.find_conflicting_entry() is not None
+            and await self.archive_manager.find_diverged_archive_position() is not None
         )

@@ -10,7 +10,7 @@ from typing import Final
 
 from raylite.policies.errors import ConstraintError, OutcomeUnknown
 from raylite.policies.query import Statement, Value
-from raylite.policies.versions import check_stored_version
+from raylite.policies.versions import check_stored_format_version
 
 RunStatements = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 """Runs statements in one durable transaction, and returns the rows of the last."""
@@ -90,7 +90,7 @@ async def migrate(run: RunStatements, migrations: Sequence[Sequence[str]] = MIGR
         except ConstraintError:
             if await _count_applied_migrations(run) == applied:  # the migration itself failed
                 raise
-    check_stored_version("the catalogue", applied, len(migrations))
+    check_stored_format_version("the catalogue", applied, len(migrations))
 
 
 async def _count_applied_migrations(run: RunStatements) -> int:

@@ -49,7 +49,7 @@ class DrainCoordinator:
         survey_soon: Callable[[], None],
     ) -> None:
         self._catalogue_primary, self._node_surveyor, self._node_evacuator = primary, surveyor, evacuation
-        self._follower_replacer, self._follower_audit, self._cluster = retirement, audit, cluster
+        self._follower_replacer, self._follower_log_audit, self._cluster = retirement, audit, cluster
         self._settings, self._request_node_check = settings, survey_soon
         self._drain_status_by_node: dict[str, DrainStatus] = {}
         self._draining_nodes_at_last_check: Mapping[str, bool] = {}
@@ -59,14 +59,14 @@ class DrainCoordinator:
     async def run(self) -> None:
         """Periodically look for draining nodes and advance their drains, until cancelled."""
         self._catalogue_primary.spawn(
-            self._follower_replacer.run(self._node_evacuator.critical_moves_done_event)
+            self._follower_replacer.run(self._node_evacuator.primary_moves_done_event)
         )
         while True:
             self._drain_check_requested.clear()
             with contextlib.suppress(Error):  # the next check tries again
-                await self._check_drains()
+                await self._advance_drains_if_due()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(limits.DRAIN_CHECK_SECONDS):
+                async with asyncio.timeout(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS):
                     await self._drain_check_requested.wait()
 
     async def start_drain(self, node: str) -> DrainStatus:
@@ -79,7 +79,7 @@ class DrainCoordinator:
                         f"Nothing was changed, because {_NO_OTHER_NODE_MESSAGE}. Add a node first, or stop raylite "
                         "with `raylite down`. See docs/operations/draining.md.",
                     )
-                await self._cluster.request_drain(node, True)
+                await self._cluster.set_node_drain_requested(node, True)
         if (status := await self.status(node)) is None:
             raise DrainIncomplete(node[:8], "the drain was undone")
         return status
@@ -92,18 +92,18 @@ class DrainCoordinator:
                     f"undoing the drain of node {node[:8]}",
                     "Ray is draining that node and will stop it. Ray cannot withdraw a drain notice.",
                 )
-            await self._cluster.request_drain(node, False)
-        await self._check_drains()
+            await self._cluster.set_node_drain_requested(node, False)
+        await self._advance_drains_if_due()
 
     async def status(self, node: str) -> DrainStatus | None:
         """Return the progress of a node's drain, or None. See `Registry.drain_status`."""
-        await self._check_drains()
+        await self._advance_drains_if_due()
         if node in self._drain_status_by_node:
             return self._drain_status_by_node[node]
         is_in_use = any(one.id == node and not one.draining for one in await self._node_surveyor.live_nodes())
         return None if is_in_use else DrainStatus(node)
 
-    def add_to_overview(self, overview: SystemOverview) -> SystemOverview:
+    def add_drains_to_overview(self, overview: SystemOverview) -> SystemOverview:
         """Return the overview with the drains' progress added, and without the followers that drains have stopped."""
         actors = tuple(one for one in overview.actors if one not in self._node_surveyor.drained_followers)
         return msgspec.structs.replace(
@@ -111,10 +111,10 @@ class DrainCoordinator:
         )
 
     def _has_node_to_move_to(self, nodes: Sequence[Node], leaving: Collection[str]) -> bool:
-        held = {site.node for site in self._node_surveyor.follower_sites}
+        held = {site.node for site in self._node_surveyor.follower_locations}
         return not self._settings.virtual and has_usable_node_after_drain(nodes, held, leaving)
 
-    async def _check_drains(self) -> None:
+    async def _advance_drains_if_due(self) -> None:
         async with self._drain_check_lock:
             draining = await self._cluster.draining_nodes()
             are_all_done = all(one.done for one in self._drain_status_by_node.values())
@@ -134,7 +134,7 @@ class DrainCoordinator:
 
     async def _advance_drains(self, draining: Mapping[str, bool]) -> None:
         """Update the status of each draining node, and start the next actor moves and follower replacements."""
-        nodes, sites = await self._node_surveyor.live_nodes(), self._node_surveyor.follower_sites
+        nodes, sites = await self._node_surveyor.live_nodes(), self._node_surveyor.follower_locations
         alive, can_leave = {node.id for node in nodes}, self._has_node_to_move_to(nodes, draining)
         actors = await self._find_actors_on_nodes(alive.intersection(draining), sites)
         statuses: dict[str, DrainStatus] = {}
@@ -142,7 +142,9 @@ class DrainCoordinator:
             own = [site for site in sites if site.node == node]
             there = tuple(actor for actor, where in actors.items() if where == node)
             if own or there or not by_ray:  # the autoscaler also drains nodes that raylite has never used
-                status = await self._check_node(DrainStatus(node, by_ray, there), own, is_alive=node in alive)
+                status = await self._finish_node_drain_if_unused(
+                    DrainStatus(node, by_ray, there), own, is_alive=node in alive
+                )
                 statuses[node] = msgspec.structs.replace(
                     status, problem=self._describe_drain_blocker(status, can_leave)
                 )
@@ -152,7 +154,7 @@ class DrainCoordinator:
         if any(
             one.node not in self._drain_status_by_node or (one.by_ray and not can_leave) for one in unfinished
         ):
-            self._node_evacuator.start_log_uploads()
+            self._node_evacuator.start_cold_storage_flush()
         self._log_drain_status_changes(statuses)
         done = {node for node, status in statuses.items() if status.done}
         self._node_surveyor.drained_followers = {site.follower for site in sites if site.node in done}
@@ -164,15 +166,15 @@ class DrainCoordinator:
         has_target = can_leave and any(site.node in alive and site.node not in draining for site in sites)
         followers = {site.follower for site in sites}
         movable = {actor: node for actor, node in actors.items() if has_target and actor not in followers}
-        self._node_evacuator.start_next_moves(movable, self._drain_check_requested.set)
+        self._node_evacuator.start_next_actor_moves(movable, self._drain_check_requested.set)
         members_on = {one.node for one in unfinished if one.databases and can_leave}
         self._follower_replacer.set_followers_to_replace(
             [site.follower for site in sites if site.node in members_on]
         )
         for node in sorted(done - alive):
-            await self._cluster.request_drain(node, False)
+            await self._cluster.set_node_drain_requested(node, False)
 
-    async def _check_node(
+    async def _finish_node_drain_if_unused(
         self, found: DrainStatus, sites: Sequence[FollowerLocation], *, is_alive: bool
     ) -> DrainStatus:
         """Return a draining node's status, with the number of databases that still use the node's followers.
@@ -183,8 +185,8 @@ class DrainCoordinator:
         if found.by_ray and not self._draining_nodes_at_last_check.get(
             found.node
         ):  # Ray forgets the notice when the node ends
-            await self._cluster.request_drain(found.node, True)
-        databases = await self._follower_replacer.count_remaining_databases(followers)
+            await self._cluster.set_node_drain_requested(found.node, True)
+        databases = await self._follower_replacer.count_databases_using_followers(followers)
         if databases and is_alive and not found.by_ray and not running.issuperset(followers):
             await self._cluster.start_followers(sites)  # a new database chose them just before the drain
         if databases or not self._node_surveyor.has_scanned_disks or not running.issubset(followers):
@@ -227,7 +229,7 @@ class DrainCoordinator:
         if running:
             await self._cluster.store_registry_members(self._catalogue_primary.members)
         self._node_surveyor.drained_followers.update(followers)
-        self._follower_audit.forget_followers(followers)
+        self._follower_log_audit.forget_followers(followers)
         for follower in running:
             await self._cluster.kill_actor(follower)
 

@@ -13,20 +13,20 @@ from raylite.actors.host.host import Host
 from raylite.actors.platform import log, machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.ports.rpc import describe_actor
+from raylite.actors.ports.rpc import actor_display_name
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
-from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_SECONDS, DatabaseMover
+from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS, DatabaseMover
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_NAME_PREFIX, is_primary_or_replica
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
 from raylite.policies.status import PRIMARY_BLOCKED_STATE
 from raylite.policies.system import (
     REGISTRY_ACTOR_NAME,
@@ -41,20 +41,20 @@ ItemT = TypeVar("ItemT")
 
 _PAUSE_AFTER_ACTOR_MOVE_SECONDS: Final = 0.1
 """Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
-_MAX_CONCURRENT_GUEST_MOVES: Final = 16
-_MAX_CONCURRENT_DEDICATED_MOVES: Final = 2 * limits.MAX_WAKES_FOR_REPAIR_PER_NODE
+_MAX_CONCURRENT_HOSTED_MOVES: Final = 16
+_MAX_CONCURRENT_DEDICATED_MOVES: Final = 2 * limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE
 """Maximum number of dedicated actors that move at a time. Processes that start together delay each other."""
 
 
 class NodeEvacuator:
-    """Moves actors off draining nodes, with one task for each actor. The next `start_next_moves` retries a failed move.
+    """Moves actors off draining nodes, with one task for each actor. The next `start_next_actor_moves` retries a failed move.
 
     The routing actor moves first, because it then replaces the registry. The registry is next: without it, nothing
     could fail over when the node ends. Primaries and hosts follow, then replicas, and gateways last.
 
     Attributes:
         move_errors_by_actor: Why the last attempt failed, by actor.
-        critical_moves_done_event: Set while no move runs that the databases' availability depends on.
+        primary_moves_done_event: Set while no move runs that the databases' availability depends on.
     """
 
     def __init__(
@@ -74,30 +74,30 @@ class NodeEvacuator:
             hosts,
             surveyor,
         )
-        self._route_publisher, self._cluster, self._settings, self._spawn = (
+        self._route_publisher, self._cluster, self._settings, self._spawn_task = (
             route_publisher,
             cluster,
             settings,
             spawn,
         )
         self._moving_actors: set[str] = set()
-        self._is_uploading_logs = False
-        self._hosted_move_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_GUEST_MOVES)
+        self._is_flushing_to_cold_storage = False
+        self._hosted_move_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_HOSTED_MOVES)
         self._dedicated_move_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_DEDICATED_MOVES)
         self.move_errors_by_actor: dict[str, str] = {}
-        self.critical_moves_done_event = asyncio.Event()
-        self.critical_moves_done_event.set()
+        self.primary_moves_done_event = asyncio.Event()
+        self.primary_moves_done_event.set()
 
-    def start_log_uploads(self) -> None:
+    def start_cold_storage_flush(self) -> None:
         """Have every awake database upload its log to cold storage, in the background.
 
         All databases upload, because any of them may have followers on a draining node.
         """
-        if self._settings.cold and not self._is_uploading_logs:
-            self._is_uploading_logs = True
-            self._spawn(self._upload_logs())
+        if self._settings.cold and not self._is_flushing_to_cold_storage:
+            self._is_flushing_to_cold_storage = True
+            self._spawn_task(self._flush_databases_to_cold_storage())
 
-    async def _upload_logs(self) -> None:
+    async def _flush_databases_to_cold_storage(self) -> None:
         seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS
         primaries = (
             REGISTRY_ACTOR_NAME,
@@ -111,9 +111,9 @@ class NodeEvacuator:
             ),
             return_exceptions=True,
         )
-        self._is_uploading_logs = False
+        self._is_flushing_to_cold_storage = False
 
-    def start_next_moves(self, actors: Mapping[str, str], moved: Callable[[], None]) -> None:
+    def start_next_actor_moves(self, actors: Mapping[str, str], moved: Callable[[], None]) -> None:
         """Start to move the next group of actors off the draining nodes.
 
         `actors` maps each actor that must move to its current node.
@@ -131,24 +131,24 @@ class NodeEvacuator:
                 _evacuation_order_of_actor(actor) <= stage or actor in self.move_errors_by_actor
             ):
                 self._moving_actors.add(actor)
-                self._spawn(self._attempt_move(actor, node, moved))
-        self._update_critical_moves_done_event()
+                self._spawn_task(self._attempt_move(actor, node, moved))
+        self._update_primary_moves_done_event()
 
-    def _update_critical_moves_done_event(self) -> None:
+    def _update_primary_moves_done_event(self) -> None:
         if any(
-            _evacuation_order_of_actor(actor) <= _evacuation_order_of_actor(HOST_NAME_PREFIX)
+            _evacuation_order_of_actor(actor) <= _evacuation_order_of_actor(HOST_ACTOR_NAME_PREFIX)
             for actor in self._moving_actors - self.move_errors_by_actor.keys()
         ):
-            self.critical_moves_done_event.clear()
+            self.primary_moves_done_event.clear()
         else:
-            self.critical_moves_done_event.set()
+            self.primary_moves_done_event.set()
 
     async def _attempt_move(self, actor: str, node: str, moved: Callable[[], None]) -> None:
         try:
             await self._move_actor(actor, node)
         except Error as error:
-            self.move_errors_by_actor[actor] = f"could not move {describe_actor(actor)}: {error.summary}"
-            await asyncio.sleep(limits.DRAIN_CHECK_SECONDS)
+            self.move_errors_by_actor[actor] = f"could not move {actor_display_name(actor)}: {error.summary}"
+            await asyncio.sleep(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS)
         else:
             self.move_errors_by_actor.pop(actor, None)
             await asyncio.sleep(_PAUSE_AFTER_ACTOR_MOVE_SECONDS)
@@ -156,8 +156,8 @@ class NodeEvacuator:
         moved()
 
     async def _move_actor(self, actor: str, node: str) -> None:
-        if actor.startswith(HOST_NAME_PREFIX):
-            await self._move_host(self._host_pool[actor])
+        if actor.startswith(HOST_ACTOR_NAME_PREFIX):
+            await self._evacuate_and_stop_host(self._host_pool[actor])
         elif (await self._cluster.actor_process_state(actor)).node != node:
             return
         elif actor == ROUTING_ACTOR_NAME:
@@ -172,61 +172,66 @@ class NodeEvacuator:
             region = next(
                 (one.region for one in await self._node_surveyor.live_nodes() if one.id == node), ""
             )
-            await self._cluster.move_gateway(actor, (await self._choose_target_follower_site(region)).node)
+            await self._cluster.move_gateway(actor, (await self._choose_follower_near_region(region)).node)
 
     async def _move_registry(self, node: str) -> None:
         """Have the routing actor replace this registry, after a short wait for database changes in progress.
 
         An interrupted change is safe, but its caller would not learn the outcome.
         """
-        until = boottime() + PRIMARY_DRAIN_SECONDS
+        until = boottime() + PRIMARY_DRAIN_TIMEOUT_SECONDS
         while self._databases.has_change_in_progress and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
-            await asyncio.sleep(PRIMARY_DRAIN_SECONDS / 100)
+            await asyncio.sleep(PRIMARY_DRAIN_TIMEOUT_SECONDS / 100)
         log.write_event(log.Event("state", f"moving the registry off node {node[:8]}"))
         await self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).replace_registry(node)
 
     async def _move_dedicated_actor(self, actor: str, node: str) -> None:
-        entry, destination = self._databases.find_active(database_of_actor(actor)), ""
+        entry, destination = self._databases.find_active_database(database_of_actor(actor)), ""
         if (
             entry is not None
             and actor == primary_name(entry.name)
             and node in self._node_surveyor.draining_node_ids
         ):
-            destination = (await self._choose_target_follower_site(entry.region)).node
-            await self._prefetch_database(entry, destination)
+            destination = (await self._choose_follower_near_region(entry.region)).node
+            await self._prefetch_database_file_to_node(entry, destination)
         if node in self._node_surveyor.draining_node_ids:  # the drain may have been undone meanwhile
             await self._database_mover.relocate_dedicated_actor(actor, node, destination)
 
-    async def _move_host(self, host: HostSupervisor) -> None:
+    async def _evacuate_and_stop_host(self, host: HostSupervisor) -> None:
         """Move all primaries and replicas out of a host actor, the busiest first, and then stop that actor."""
         if not host.is_draining:
             await host.refresh_host_node()
             return
         rates = dict(host.busiest_actor_query_rates)
         guests = sorted(
-            self._databases.awake_databases.guests(host.name), key=lambda one: -rates.get(one, 0.0)
+            self._databases.awake_databases.actors_assigned_to_host(host.name),
+            key=lambda one: -rates.get(one, 0.0),
         )
-        await run_with_concurrency_limit(self._hosted_move_semaphore, partial(self._move_guest, host), guests)
+        await run_with_concurrency_limit(
+            self._hosted_move_semaphore, partial(self._move_hosted_actor, host), guests
+        )
         await self._host_pool.remove(host.name)
 
-    async def _move_guest(self, source: HostSupervisor, actor: str) -> None:
-        entry, node = self._databases.find_active(database_of_actor(actor)), ""
+    async def _move_hosted_actor(self, source: HostSupervisor, actor: str) -> None:
+        entry, node = self._databases.find_active_database(database_of_actor(actor)), ""
         if entry is None or not source.is_draining:
             return
         if actor == primary_name(entry.name):
             node = await self._database_mover.choose_target_node(actor, source)
-            await self._prefetch_database(entry, node)
+            await self._prefetch_database_file_to_node(entry, node)
         if source.is_draining:
-            await self._database_mover.evacuate_guest(actor, source, node, limits.DRAIN_TRANSACTION_SECONDS)
+            await self._database_mover.move_actor_to_another_host(
+                actor, source, node, limits.DRAIN_TRANSACTION_SECONDS
+            )
 
-    async def _prefetch_database(self, entry: DatabaseEntry, node: str) -> None:
+    async def _prefetch_database_file_to_node(self, entry: DatabaseEntry, node: str) -> None:
         """Download a database's file to the node that its primary will move to, while the old primary serves.
 
         Raises an `Error` if the move must wait: the download failed, or the primary's current node may hold the
         only evidence of a lost write.
         """
         actor, state = primary_name(entry.name), ""
-        primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host)
+        primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor)
         with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log
             state = (await primary.status()).state
             if state != PRIMARY_BLOCKED_STATE:
@@ -235,16 +240,16 @@ class NodeEvacuator:
             raise Unreachable(
                 actor, "its node may hold the only evidence of a lost write. See `raylite status`"
             )
-        sites = await self._node_surveyor.available_follower_sites(cached=True)
+        sites = await self._node_surveyor.available_follower_locations(cached=True)
         if name := next((site.follower for site in sites if site.node == node), ""):
             follower = self._cluster.actor_proxy(
-                Follower, name, seconds=limits.DRAIN_DOWNLOAD_TIMEOUT_SECONDS
+                Follower, name, seconds=limits.NODE_DRAIN_DB_COPY_TIMEOUT_SECONDS
             )
             await follower.prefetch_database_file(entry.database_id)
 
-    async def _choose_target_follower_site(self, region: str) -> FollowerLocation:
+    async def _choose_follower_near_region(self, region: str) -> FollowerLocation:
         """Return the location of a follower on a node that is not draining, as near to `region` as possible."""
-        sites = [*await self._node_surveyor.available_follower_sites()]
+        sites = [*await self._node_surveyor.available_follower_locations()]
         if not sites:
             raise Unreachable("the other nodes", "none of them runs a follower yet")
         regions = [site.region for site in sites]
@@ -256,7 +261,12 @@ class NodeEvacuator:
 
 
 def _evacuation_order_of_actor(actor: str) -> int:
-    stages = (ROUTING_ACTOR_NAME,), (REGISTRY_ACTOR_NAME,), ("primary:", HOST_NAME_PREFIX), ("replica:",)
+    stages = (
+        (ROUTING_ACTOR_NAME,),
+        (REGISTRY_ACTOR_NAME,),
+        ("primary:", HOST_ACTOR_NAME_PREFIX),
+        ("replica:",),
+    )
     return next((number for number, names in enumerate(stages) if actor.startswith(names)), len(stages))
 
 

@@ -23,7 +23,7 @@ from raylite.policies.quorum import Members
 from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, primary_name
 
 _MAX_DATABASES_REPLACING_FOLLOWERS: Final = 64
-_DATABASES_PER_PAGE: Final = 8 * _MAX_DATABASES_REPLACING_FOLLOWERS
+_DATABASES_PER_CATALOGUE_READ: Final = 8 * _MAX_DATABASES_REPLACING_FOLLOWERS
 _FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS: Final = 3 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 """Time to wait for a primary to replace one follower. After that the primary continues, and is asked again later."""
 _WAIT_FOR_PRIMARY_MOVES_SECONDS: Final = 10.0
@@ -58,7 +58,7 @@ class DrainingFollowerReplacer:
         self._replacement_requested = asyncio.Event()
         self.last_error_message = ""
 
-    async def count_remaining_databases(self, followers: Collection[str]) -> int:
+    async def count_databases_using_followers(self, followers: Collection[str]) -> int:
         """Return the number of databases, including the catalogue, in which one of the followers is still a member."""
         in_catalogue = bool(_followers_that_are_members(self._catalogue_primary.members, followers))
         return in_catalogue + await self._databases.catalogue.count_databases_using_followers(followers)
@@ -96,7 +96,7 @@ class DrainingFollowerReplacer:
 
         Without enough replacements, every database would be woken in vain.
         """
-        names = [site.follower for site in await self._node_surveyor.available_follower_sites()]
+        names = [site.follower for site in await self._node_surveyor.available_follower_locations()]
         if len(names) < limits.FOLLOWERS:
             raise Unreachable(
                 "waiting for followers to start", f"the other nodes have {len(names)} of {limits.FOLLOWERS}"
@@ -132,7 +132,7 @@ class DrainingFollowerReplacer:
             batch = []
             while not batch and (
                 page := await self._databases.catalogue.list_databases_using_followers(
-                    self._followers_to_replace, after, _DATABASES_PER_PAGE
+                    self._followers_to_replace, after, _DATABASES_PER_CATALOGUE_READ
                 )
             ):
                 after, batch = page[-1].name, [one for one in page if one.name not in tried]
@@ -155,10 +155,10 @@ class DrainingFollowerReplacer:
             raise Unreachable(f"could not replace a follower of database {name!r}", error.summary) from error
 
     async def _wake_and_replace_followers(self, seen: DatabaseEntry) -> None:
-        was_awake = self._databases.find_active(seen.name) is not None
+        was_awake = self._databases.find_active_database(seen.name) is not None
         entry = await self._database_waker.wake(seen.name, briefly=True)
         await self._ask_primary_to_replace_followers(
-            primary_name(entry.name), entry.primary_host, entry.members
+            primary_name(entry.name), entry.primary_host_actor, entry.members
         )
         for _ in range(
             0 if was_awake else _MAX_ATTEMPTS_TO_HIBERNATE_AGAIN

@@ -32,13 +32,13 @@ class LogBootstrapper:
     """
 
     def __init__(self, followers: FollowerClient, surveyor: NodeSurveyor, regions: Regions) -> None:
-        self._follower_client, self._node_surveyor, self._regions = followers, surveyor, regions
+        self._follower_client, self._node_surveyor, self._region_coordinates = followers, surveyor, regions
         self._background_bootstrap_tasks: set[asyncio.Task[Member | None]] = set()
         self._bootstrapped_members_by_database: SqlCache[Members | None] = SqlCache(
             _BOOTSTRAPPED_LOG_CACHE_SIZE
         )
 
-    async def choose_and_join_followers(self, entry: DatabaseEntry) -> Members:
+    async def create_initial_membership(self, entry: DatabaseEntry) -> Members:
         """Choose five followers for a database, and ask each to join it as a member.
 
         An unresponsive follower is replaced by another.
@@ -46,20 +46,20 @@ class LogBootstrapper:
         Raises:
             Unreachable: Fewer than five followers can join.
         """
-        present = await self._node_surveyor.available_follower_sites(cached=True)
+        present = await self._node_surveyor.available_follower_locations(cached=True)
         silent: set[str] = set()
         while True:
             left = [site for site in present if site.follower not in silent]
-            chosen = choose_followers(entry.database_id, left, entry.region, self._regions)
+            chosen = choose_followers(entry.database_id, left, entry.region, self._region_coordinates)
             members = await self._send_join_requests(entry, chosen)
             if len(members) == limits.FOLLOWERS:
                 return Members(tuple(members))
             silent |= set(chosen) - {one.follower for one in members}
             if self._node_surveyor.draining_node_ids:
                 await (
-                    self._node_surveyor.check_nodes()
+                    self._node_surveyor.check_nodes_and_start_followers()
                 )  # it starts the followers that replace the draining ones
-            present = await self._node_surveyor.available_follower_sites()
+            present = await self._node_surveyor.available_follower_locations()
             usable = sum(site.follower not in silent for site in present)
             if usable < limits.FOLLOWERS:
                 raise Unreachable(
@@ -91,19 +91,21 @@ class LogBootstrapper:
         If every follower is a member already, start a follower on an unused node.
         """
         excluded = {*beside, *without}
-        if all(site.follower in excluded for site in await self._node_surveyor.available_follower_sites()):
+        if all(
+            site.follower in excluded for site in await self._node_surveyor.available_follower_locations()
+        ):
             await self._node_surveyor.start_follower_on_unused_node()
         stay = [
             site
-            for site in await self._node_surveyor.follower_sites_on_live_nodes(cached=True)
+            for site in await self._node_surveyor.followers_on_live_nodes(cached=True)
             if site.follower in beside
         ]
         left = [
             site
-            for site in await self._node_surveyor.available_follower_sites(cached=True)
+            for site in await self._node_surveyor.available_follower_locations(cached=True)
             if site.follower not in excluded
         ]
-        chosen = choose_followers(database_id, left, near, self._regions, 1, stay)
+        chosen = choose_followers(database_id, left, near, self._region_coordinates, 1, stay)
         if not chosen:
             return ""
         # The primary would pass over a follower that is still starting, and raylite would then take yet another node.
@@ -122,7 +124,7 @@ class LogBootstrapper:
             Unreachable: No quorum has created the log.
         """
         assert entry.members is not None, "members are written before the log is founded"
-        everyone, base = entry.members.current, initial_log_base(entry, entry.members)
+        everyone, base = entry.members.current, log_start_after_fork_or_recovery(entry, entry.members)
         left = {
             asyncio.create_task(
                 self._bootstrap_member(
@@ -163,7 +165,7 @@ class LogBootstrapper:
         return None
 
 
-def initial_log_base(entry: DatabaseEntry, members: Members) -> LogBase | None:
+def log_start_after_fork_or_recovery(entry: DatabaseEntry, members: Members) -> LogBase | None:
     """Return where the log of a fork or a recovered database begins. Cold storage has the earlier entries."""
     if entry.last_recovery is not None:
         return log_start_after_recovery(entry.last_recovery, members)

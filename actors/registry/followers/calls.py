@@ -7,25 +7,25 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
 from raylite.actors.core import messages as m
 from raylite.actors.registry.supervision.supervisor import FOLLOWER_PROBE_TIMEOUT_SECONDS
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Member
 
-SendRequest = Callable[[str, Payload], Awaitable[object]]
+SendRequest = Callable[[str, WireMessage], Awaitable[object]]
 """Sends one request to the named actor and returns the response, or raises an `Error`."""
 
 
-DialActor = Callable[[str], Coroutine[object, object, Connection]]
+ConnectToActor = Callable[[str], Coroutine[object, object, Connection]]
 """Opens a connection to the named actor, or raises an `Error`."""
 
 
 class FollowerClient:
     """Sends requests to followers by name. `catalogue_id` is the id of the catalogue's database."""
 
-    def __init__(self, ask: SendRequest, dial: DialActor, catalogue_id: str) -> None:
-        self._send_request, self._connect_to_follower, self._catalogue_id = ask, dial, catalogue_id
+    def __init__(self, ask: SendRequest, dial: ConnectToActor, catalogue_id: str) -> None:
+        self._send_request, self._connect_to_follower, self._catalogue_database_id = ask, dial, catalogue_id
         self._shared_connections: dict[str, asyncio.Task[Connection]] = {}
 
     async def call_on_shared_connection(self, follower: str, message: m.Join | m.Bootstrap) -> object:
@@ -57,7 +57,7 @@ class FollowerClient:
         """Send a request to the named follower and return its response. Raises an `Error` if the call fails."""
         return await self._send_request(follower, message)
 
-    async def inspect_log(self, database_id: str, member: Member) -> object:
+    async def fetch_log_status(self, database_id: str, member: Member) -> object:
         """Return the state of a database's log on one follower. Raises an `Error` if the call fails."""
         return await self.send_request(member.follower, m.InspectLog(database_id))
 
@@ -65,7 +65,8 @@ class FollowerClient:
         """Probe the followers, and return the names of those that respond."""
         probes = (
             asyncio.wait_for(
-                self.send_request(one, m.InspectLog(self._catalogue_id)), FOLLOWER_PROBE_TIMEOUT_SECONDS
+                self.send_request(one, m.InspectLog(self._catalogue_database_id)),
+                FOLLOWER_PROBE_TIMEOUT_SECONDS,
             )
             for one in followers
         )

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection
 
 import msgspec
 
-from raylite.actors.cold.archive import Archive, shorten_corrupt_error_summary
+from raylite.actors.cold.archive import Archive, strip_corruption_message_prefix
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.names import archive_folder
 from raylite.actors.cold.recovery import RecoveryStagingStore, plan_recovery, upload_epoch_start_entry
@@ -44,7 +44,7 @@ class SurvivingFollowerLogs(msgspec.Struct, frozen=True):
     follower_with_longest_log: str
 
 
-_UNREAD_RECOVERY_POINT = RecoveryPoint("", 0, problem="cold storage has not been read yet")
+_PLACEHOLDER_RECOVERY_POINT = RecoveryPoint("", 0, problem="cold storage has not been read yet")
 
 
 def _format_recovery_retry_message(error: Error) -> str:
@@ -86,7 +86,7 @@ class DatabaseRebuilder:
                 await self._record_recovery_points(system_id)
             except Error as error:  # even for denied access, because the registry cannot open without it
                 self.last_error_message = _format_recovery_retry_message(error)
-                await asyncio.sleep(limits.COLD_RETRY_SECONDS)
+                await asyncio.sleep(limits.COLD_STORAGE_FIRST_RETRY_SECONDS)
         self.last_error_message = ""
 
     async def _record_recovery_points(self, system_id: str) -> None:
@@ -96,12 +96,12 @@ class DatabaseRebuilder:
         """
         entries, slots = (
             await self._catalogue.list_databases(),
-            asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS),
+            asyncio.Semaphore(limits.MAX_DATABASES_RECONCILED_AT_ONCE),
         )
 
         async def read_point(entry: DatabaseEntry) -> None:
             async with slots:
-                if self._recovery_points.get(entry.database_id, _UNREAD_RECOVERY_POINT).problem:
+                if self._recovery_points.get(entry.database_id, _PLACEHOLDER_RECOVERY_POINT).problem:
                     try:
                         self._recovery_points[entry.database_id] = await asyncio.to_thread(
                             self._read_recovery_point_tolerating_corruption, entry
@@ -133,7 +133,7 @@ class DatabaseRebuilder:
         left = await self.inspect_surviving_logs(entry, present, gone)
         if left.follower_with_longest_log:
             if entry.members is not None:  # otherwise the recorded recovery point needs the rescued entries
-                await self._discard_stale_rescued_entries(
+                await self._discard_stale_staged_segments(
                     entry.database_id, left.logs_by_follower[left.follower_with_longest_log]
                 )
             await self._upload_unarchived_follower_entries(
@@ -171,10 +171,12 @@ class DatabaseRebuilder:
                 f"recovering database {entry.name!r} before it has followers",
                 "The database needs no recovery. raylite assigns its followers at the next query.",
             )
-        await self._check_quorum_lost(entry, members, gone)
+        await self._raise_unless_quorum_lost(entry, members, gone)
         return SurvivingFollowerLogs(members, logs, longest)
 
-    async def _check_quorum_lost(self, entry: DatabaseEntry, members: Members, gone: Collection[str]) -> None:
+    async def _raise_unless_quorum_lost(
+        self, entry: DatabaseEntry, members: Members, gone: Collection[str]
+    ) -> None:
         """Raise `NotAllowed` if a quorum has the log, or if an unresponsive follower may have acknowledged writes.
 
         The followers of a new database hold it before they know its members. The members in the catalogue are checked
@@ -202,7 +204,7 @@ class DatabaseRebuilder:
                 f"If they are permanently lost, run `raylite recover {entry.name} --gone {names}`.",
             )
 
-    async def _discard_stale_rescued_entries(self, database_id: str, log: m.LogStatus) -> None:
+    async def _discard_stale_staged_segments(self, database_id: str, log: m.LogStatus) -> None:
         """Discard the entries that a failed recovery copied to cold storage, if the follower's `log` is newer."""
 
         def drop() -> None:
@@ -215,10 +217,12 @@ class DatabaseRebuilder:
     async def _upload_unarchived_follower_entries(
         self, database_id: str, follower: str, incarnation: str
     ) -> None:
-        archive = self._open_archive_with_rescued_entries(database_id)
+        archive = self._open_recovery_staging_archive(database_id)
         held = await asyncio.to_thread(archive.inspect)
         if held is None:
-            await asyncio.to_thread(archive.upload_empty_snapshot, SnapshotUpload(token_hex(8), boottime))
+            await asyncio.to_thread(
+                archive.upload_empty_database_snapshot, SnapshotUpload(token_hex(8), boottime)
+            )
         after, last_us = (
             (held.newest_restore_point.bookmark, held.last_timestamp_us)
             if held
@@ -226,7 +230,7 @@ class DatabaseRebuilder:
         )
         while True:
             found = await self._call_follower(
-                follower, m.ReadChunks(database_id, incarnation, after, limits.FOLLOWER_LOG_READ_BYTES)
+                follower, m.ReadChunks(database_id, incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ)
             )
             if not isinstance(found, m.Chunks) or not found.chunks:
                 return
@@ -245,7 +249,7 @@ class DatabaseRebuilder:
 
         Raise `Corrupt` for a fork without an archive, because a fork's archive is written before its catalogue entry.
         """
-        found = plan_recovery(self._open_archive_with_rescued_entries(entry.database_id))
+        found = plan_recovery(self._open_recovery_staging_archive(entry.database_id))
         if entry.fork_origin is not None and found.bookmark == str(initial_bookmark(entry.database_id)):
             raise Corrupt(
                 "cold storage",
@@ -254,7 +258,7 @@ class DatabaseRebuilder:
             )
         return found
 
-    async def archive_recovered_log_start(self, entry: DatabaseEntry) -> None:
+    async def upload_recovery_epoch_start(self, entry: DatabaseEntry) -> None:
         """Write the base of a recovered database's new log to cold storage. Call this before followers join.
 
         Raises:
@@ -267,17 +271,17 @@ class DatabaseRebuilder:
                 "cold storage",
                 f"database {entry.name!r}",
                 "the database could not be rebuilt: "
-                f"{shorten_corrupt_error_summary(entry.last_recovery.problem).removesuffix('.')}",
+                f"{strip_corruption_message_prefix(entry.last_recovery.problem).removesuffix('.')}",
                 f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
-        await asyncio.to_thread(self._write_log_start_to_archive, entry.database_id, entry.last_recovery)
+        await asyncio.to_thread(self._commit_recovery_to_archive, entry.database_id, entry.last_recovery)
 
-    def _write_log_start_to_archive(self, database_id: str, rebuilt: RecoveryPoint) -> None:
+    def _commit_recovery_to_archive(self, database_id: str, rebuilt: RecoveryPoint) -> None:
         archive = self._open_archive(database_id)
         RecoveryStagingStore(archive.store, database_id).publish_staged_segments()
         upload_epoch_start_entry(archive, rebuilt, SnapshotUpload(token_hex(8), boottime))
 
-    def _open_archive_with_rescued_entries(self, database_id: str) -> Archive:
+    def _open_recovery_staging_archive(self, database_id: str) -> Archive:
         """Return a database's archive, including the entries that a recovery has copied from a surviving follower."""
         return Archive(RecoveryStagingStore(self._open_archive(database_id).store, database_id), database_id)
 

@@ -14,16 +14,16 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.placement.storage_nodes import (
-    ALL_USEFUL_NODES,
-    NO_EXTRA_NODES,
+    MAX_FOLLOWER_SPREAD_REQUEST,
+    NO_EXTRA_FOLLOWER_NODES,
     ExtraFollowerNodeRequest,
     JournalScanScope,
-    nodes_for_starting_actors,
-    usable_nodes,
+    nodes_eligible_for_followers,
+    nodes_for_non_follower_actors,
 )
 from raylite.policies.system import FollowerLocation, Node, NodeSuitability
 
-MonotonicClockSeconds = Callable[[], float]
+GetMonotonicSeconds = Callable[[], float]
 
 
 class _DiskScanRetry(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class NodeSurveyor:
     there is only one node, and no scan.
 
     Attributes:
-        follower_sites: The current or last location of each follower.
+        follower_locations: The current or last location of each follower.
         drained_followers: The followers that a drain has stopped, or is about to stop.
     """
 
@@ -50,23 +50,23 @@ class NodeSurveyor:
         cluster: Cluster,
         sites: Sequence[FollowerLocation],
         virtual: Sequence[str],
-        clock: MonotonicClockSeconds = boottime,
+        clock: GetMonotonicSeconds = boottime,
     ) -> None:
-        self.follower_sites = tuple(sites)
+        self.follower_locations = tuple(sites)
         self.drained_followers: set[str] = set()
         self._disk_problems: tuple[str, ...] = ()
         self._node_check_errors: tuple[str, ...] = ()
         self._cluster, self._simulated_regions, self._clock = cluster, tuple(virtual), clock
-        self._scanned_nodes = {site.node for site in sites}
+        self._nodes_with_scanned_disks = {site.node for site in sites}
         self._follower_added_at: dict[str, float] = {}
         self._disk_scan_retries: dict[str, _DiskScanRetry] = {}
-        self._node_drain_flags_at_last_scan: dict[str, bool] | None = None
+        self._was_node_draining_at_last_scan: dict[str, bool] | None = None
         self._too_few_followers_since: float | None = None
         self._disk_scan_lock = asyncio.Lock()
         self._live_nodes_by_id: dict[str, Node] = {}
         self._cached_nodes_eligible_for_actors: Sequence[Node] = ()
 
-    async def check_nodes(self) -> None:
+    async def check_nodes_and_start_followers(self) -> None:
         """Check the nodes and start missing followers. Record a failure in `problems` instead of raising it."""
         try:
             await self._start_followers_and_scan_if_due()
@@ -86,17 +86,17 @@ class NodeSurveyor:
         return [*self._live_nodes_by_id.values()]
 
     async def nodes_eligible_for_actors(self, *, cached: bool = False) -> Sequence[Node]:
-        """Return the nodes on which new actors may be started. See `storage_nodes.nodes_for_starting_actors`."""
+        """Return the nodes on which new actors may be started. See `storage_nodes.nodes_for_non_follower_actors`."""
         await self._refresh_nodes(cached=cached)
         return self._cached_nodes_eligible_for_actors
 
     @property
     def has_scanned_disks(self) -> bool:
-        """Whether the nodes' disks have been scanned, so that `follower_sites` is known to be current.
+        """Whether the nodes' disks have been scanned, so that `follower_locations` is known to be current.
 
         A restarted registry begins with the locations that were passed to its first process.
         """
-        return bool(self._simulated_regions) or self._node_drain_flags_at_last_scan is not None
+        return bool(self._simulated_regions) or self._was_node_draining_at_last_scan is not None
 
     @property
     def draining_node_ids(self) -> frozenset[str]:
@@ -113,18 +113,18 @@ class NodeSurveyor:
             dict.fromkeys(node.region for node in await self.nodes_eligible_for_actors(cached=cached))
         )
 
-    async def follower_sites_on_live_nodes(self, *, cached: bool = False) -> tuple[FollowerLocation, ...]:
+    async def followers_on_live_nodes(self, *, cached: bool = False) -> tuple[FollowerLocation, ...]:
         """Return the locations of the followers on live nodes, except for followers that a drain has stopped."""
         await self._refresh_nodes(cached=cached)
         return tuple(
             msgspec.structs.replace(site, suitability=self._live_nodes_by_id[site.node].suitability)
-            for site in self.follower_sites
+            for site in self.follower_locations
             if site.node in self._live_nodes_by_id and site.follower not in self.drained_followers
         )
 
-    async def available_follower_sites(self, *, cached: bool = False) -> tuple[FollowerLocation, ...]:
+    async def available_follower_locations(self, *, cached: bool = False) -> tuple[FollowerLocation, ...]:
         """Return the locations of the followers that may join a database. Their nodes are alive and not draining."""
-        present = await self.follower_sites_on_live_nodes(cached=cached)
+        present = await self.followers_on_live_nodes(cached=cached)
         draining = self.draining_node_ids
         return tuple(site for site in present if site.node not in draining)
 
@@ -133,10 +133,10 @@ class NodeSurveyor:
 
         Raises an `Error` if that fails.
         """
-        before = {site.follower for site in await self.follower_sites_on_live_nodes()}
-        await self._start_followers_on_more_nodes(ALL_USEFUL_NODES)
+        before = {site.follower for site in await self.followers_on_live_nodes()}
+        await self._start_followers_on_more_nodes(MAX_FOLLOWER_SPREAD_REQUEST)
         return [
-            site.follower for site in await self.available_follower_sites() if site.follower not in before
+            site.follower for site in await self.available_follower_locations() if site.follower not in before
         ]
 
     async def start_follower_on_unused_node(self) -> None:
@@ -145,7 +145,7 @@ class NodeSurveyor:
         Raises an `Error` if a request to the cluster fails.
         """
         if self._usable_nodes_without_followers():
-            held = {site.node for site in self.follower_sites if site.node in self._live_nodes_by_id}
+            held = {site.node for site in self.follower_locations if site.node in self._live_nodes_by_id}
             count = sum(self._live_nodes_by_id[node].suitability < NodeSuitability.EXCLUDED for node in held)
             await self._start_followers_on_more_nodes(ExtraFollowerNodeRequest(wanted_node_count=count + 1))
 
@@ -167,8 +167,12 @@ class NodeSurveyor:
         )
 
     def _usable_nodes_without_followers(self) -> list[Node]:
-        held = {site.node for site in self.follower_sites}
-        return [node for node in usable_nodes([*self._live_nodes_by_id.values()]) if node.id not in held]
+        held = {site.node for site in self.follower_locations}
+        return [
+            node
+            for node in nodes_eligible_for_followers([*self._live_nodes_by_id.values()])
+            if node.id not in held
+        ]
 
     async def _refresh_nodes(self, *, cached: bool) -> None:
         if not (cached and self._live_nodes_by_id):
@@ -178,7 +182,7 @@ class NodeSurveyor:
     def _update_nodes_eligible_for_actors(self) -> None:
         live = [*self._live_nodes_by_id.values()]
         self._cached_nodes_eligible_for_actors = (
-            nodes_for_starting_actors(live, {site.node for site in self.follower_sites}) or live
+            nodes_for_non_follower_actors(live, {site.node for site in self.follower_locations}) or live
         )
 
     async def _start_followers_on_more_nodes(self, growth: ExtraFollowerNodeRequest) -> None:
@@ -188,7 +192,7 @@ class NodeSurveyor:
 
     async def _start_followers_and_scan_if_due(self) -> None:
         async with self._disk_scan_lock:
-            available = await self.available_follower_sites()
+            available = await self.available_follower_locations()
             await self._cluster.start_followers(available)
             if self._simulated_regions:
                 return
@@ -200,54 +204,62 @@ class NodeSurveyor:
             )
             if (
                 is_overdue
-                or self._node_drain_flags_at_last_scan != self._node_drain_flags()
-                or self._unscanned_nodes(now)
+                or self._was_node_draining_at_last_scan != self._is_draining_by_follower_node()
+                or self._nodes_due_for_disk_scan(now)
             ):
-                await self._scan_disks_and_start_followers(NO_EXTRA_NODES, spare=is_overdue)
+                await self._scan_disks_and_start_followers(NO_EXTRA_FOLLOWER_NODES, spare=is_overdue)
 
-    def _node_drain_flags(self) -> dict[str, bool]:
+    def _is_draining_by_follower_node(self) -> dict[str, bool]:
         """Return whether each live node with a follower is being drained."""
         draining = self.draining_node_ids
         return {
             site.node: site.node in draining
-            for site in self.follower_sites
+            for site in self.follower_locations
             if site.node in self._live_nodes_by_id
         }
 
-    def _unscanned_nodes(self, now: float) -> list[str]:
+    def _nodes_due_for_disk_scan(self, now: float) -> list[str]:
         """Return the ids of the nodes whose disks need a scan: new nodes, and those whose retry is due."""
         waiting = {node for node, retry in self._disk_scan_retries.items() if now < retry.due_at}
-        unscanned = (node for node in self._live_nodes_by_id.values() if node.id not in self._scanned_nodes)
+        unscanned = (
+            node for node in self._live_nodes_by_id.values() if node.id not in self._nodes_with_scanned_disks
+        )
         return [node.id for node in unscanned if not node.draining and node.id not in waiting]
 
     async def _scan_disks_and_start_followers(self, growth: ExtraFollowerNodeRequest, *, spare: bool) -> None:
-        live, before = self._live_nodes_by_id, self._node_drain_flags()
-        if any(before.values()) and before != self._node_drain_flags_at_last_scan:
+        live, before = self._live_nodes_by_id, self._is_draining_by_follower_node()
+        if any(before.values()) and before != self._was_node_draining_at_last_scan:
             # A dead node may return with its journal, but a draining one will not.
-            spare |= len(await self.available_follower_sites(cached=True)) < limits.FOLLOWERS
-        new = self._unscanned_nodes(math.inf if spare or growth.wants_all_useful_nodes else self._clock())
+            spare |= len(await self.available_follower_locations(cached=True)) < limits.FOLLOWERS
+        new = self._nodes_due_for_disk_scan(
+            math.inf if spare or growth.wants_all_useful_nodes else self._clock()
+        )
         skipped = tuple(node for node in self._disk_scan_retries if node not in new)
         found = await self._cluster.scan_disks_and_start_followers(
-            self.follower_sites, spare=spare, scope=JournalScanScope(growth, tuple(new), skipped)
+            self.follower_locations, spare=spare, scope=JournalScanScope(growth, tuple(new), skipped)
         )
         self._follower_added_at |= {
-            site.follower: self._clock() for site in found.follower_sites if site not in self.follower_sites
+            site.follower: self._clock()
+            for site in found.follower_locations
+            if site not in self.follower_locations
         }
-        self.follower_sites, self._disk_problems = found.follower_sites, found.problems
+        self.follower_locations, self._disk_problems = found.follower_locations, found.problems
         self._update_nodes_eligible_for_actors()
         # A node that was lost or drained during the survey causes another one.
-        self._node_drain_flags_at_last_scan = dict.fromkeys(self._node_drain_flags(), False) | before
+        self._was_node_draining_at_last_scan = (
+            dict.fromkeys(self._is_draining_by_follower_node(), False) | before
+        )
         if spare:
             self._too_few_followers_since = None
-        self._scanned_nodes = {
+        self._nodes_with_scanned_disks = {
             node
-            for node in (*self._scanned_nodes, *new)
+            for node in (*self._nodes_with_scanned_disks, *new)
             if node in live and node not in found.unresponsive_nodes
         }
         self._disk_scan_retries = {
             node: retry
             for node, retry in self._disk_scan_retries.items()
-            if node in live and node not in self._scanned_nodes
+            if node in live and node not in self._nodes_with_scanned_disks
         }
         for node in found.unresponsive_nodes:
             # Attempts on a node that raylite may not need become rare, so that the autoscaler can remove the node.

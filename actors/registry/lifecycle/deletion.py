@@ -30,31 +30,33 @@ class DatabaseDeleter:
         cold: bool,
     ) -> None:
         self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
-        self._clock_us, self._has_cold_storage = clock_us, cold
+        self._get_unix_time_us, self._has_cold_storage = clock_us, cold
 
     async def delete(self, name: str, database_id: str) -> None:
         """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
         while True:
             seen = await self._databases.get(name, database_id)
-            database_id, instance = seen.database_id, self._reconciler.tracked_primary(name)
+            database_id, instance = seen.database_id, self._reconciler.find_tracked_primary_actor(name)
             until = (
-                await self._quiesce_and_upload(seen)
+                await self._quiesce_primary_and_upload_log(seen)
                 if self._has_cold_storage and not seen.is_hibernating
                 else math.inf
             )
-            async with self._databases.lock_entry(seen) as entry:
-                has_moved = until < math.inf and self._reconciler.tracked_primary(name) is not instance
+            async with self._databases.lock_and_get_current_entry(seen) as entry:
+                has_moved = (
+                    until < math.inf and self._reconciler.find_tracked_primary_actor(name) is not instance
+                )
                 if (seen.is_hibernating and not entry.is_hibernating) or has_moved or boottime() >= until:
                     continue  # a primary may have acknowledged writes that are not in cold storage
                 try:
-                    await self._databases.delete(entry, self._clock_us())
+                    await self._databases.delete(entry, self._get_unix_time_us())
                 except BaseException:  # the database may still exist, and its primary has stopped serving
                     self._reconciler.restart_database_actors(name)
                     raise
                 await self._reconciler.reconcile(name)
                 return
 
-    async def _quiesce_and_upload(self, entry: DatabaseEntry) -> float:
+    async def _quiesce_primary_and_upload_log(self, entry: DatabaseEntry) -> float:
         """Have a database's primary stop serving and upload its last writes to cold storage.
 
         Returns:

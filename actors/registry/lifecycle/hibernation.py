@@ -12,7 +12,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
-from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_static_replicas
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_always_on_replicas
 from raylite.actors.service.service import ActorService, SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
@@ -24,7 +24,7 @@ from raylite.policies.system import database_of_actor, primary_name
 
 MIN_IDLE_SECONDS_BEFORE_EVICTION: Final = 0.25
 """Minimum idle time before a host evicts a primary or replica. The client that woke it may still be connecting."""
-_MAX_PENDING_GUEST_CLOSES_PER_HOST: Final = 64
+_MAX_PENDING_ACTOR_CLOSES_PER_HOST: Final = 64
 """Maximum number of one host's guests that are being closed or are queued for it."""
 _MAX_CONCURRENT_ACTOR_CLOSES_PER_HOST: Final = 8
 """Maximum number of one host's actors that upload their logs and close at the same time."""
@@ -55,10 +55,10 @@ class Hibernator:
         on_hibernated: Callable[[Members], None],
     ) -> None:
         self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
-        self.hibernate_after_seconds, self._spawn, self._on_hibernated = seconds, spawn, on_hibernated
+        self.hibernate_after_seconds, self._spawn_task, self._on_hibernated = seconds, spawn, on_hibernated
         self._closing_actors_by_host: dict[str, set[str]] = {}
-        self._guest_close_semaphore_by_host: dict[str, asyncio.Semaphore] = {}
-        self._guest_close_retry_times_by_host: dict[str, dict[str, float]] = {}
+        self._actor_close_semaphore_by_host: dict[str, asyncio.Semaphore] = {}
+        self._actor_close_retry_times_by_host: dict[str, dict[str, float]] = {}
 
     async def hibernate_if_idle(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database if it has been idle for `hibernate_after_seconds`. Return whether it hibernated."""
@@ -66,7 +66,7 @@ class Hibernator:
         return await self.hibernate(
             entry,
             self.hibernate_after_seconds,
-            compacts=self.hibernate_after_seconds < 2 * limits.COMPACTION_DELAY_SECONDS,
+            compacts=self.hibernate_after_seconds < 2 * limits.LOG_COMPACTION_DELAY_SECONDS,
         )
 
     async def hibernate(
@@ -78,12 +78,12 @@ class Hibernator:
             Unreachable: Ray's head node does not respond, so no actor could be started to wake the database.
                 `is_evicted` skips this check, because an evicted database wakes in a host actor.
         """
-        if not self._reconciler.has_host_received_full_guest_list(entry):
+        if not self._reconciler.has_host_applied_full_assignments(entry):
             return False
-        instance = self._reconciler.tracked_primary(entry.name)
+        instance = self._reconciler.find_tracked_primary_actor(entry.name)
         replicas = (self._fetch_idle_seconds(one.actor, one.host) for one in entry.route.replicas)
         primary = (
-            () if entry.primary_host else (self._fetch_idle_seconds(primary_name(entry.name), ""),)
+            () if entry.primary_host_actor else (self._fetch_idle_seconds(primary_name(entry.name), ""),)
         )  # `quiesce_primary` checks too
         if min(await asyncio.gather(*primary, *replicas), default=math.inf) < idle_seconds:
             return False
@@ -95,8 +95,8 @@ class Hibernator:
         until = (
             boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
         )  # later, the primary restarts and accepts writes
-        async with self._databases.lock_entry(entry) as now:
-            is_same_primary = self._reconciler.tracked_primary(entry.name) is instance
+        async with self._databases.lock_and_get_current_entry(entry) as now:
+            is_same_primary = self._reconciler.find_tracked_primary_actor(entry.name) is instance
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:
                 return False
             try:
@@ -108,13 +108,13 @@ class Hibernator:
             await self._reconciler.reconcile(entry.name)
         return True
 
-    def unclosable_guests(self, host: str) -> tuple[str, ...]:
+    def actors_that_failed_to_close(self, host: str) -> tuple[str, ...]:
         """Return the names of the primaries and replicas in a host actor that recently could not be closed."""
         now = boottime()
-        self._guest_close_retry_times_by_host[host] = {
-            actor: at for actor, at in self._guest_close_retry_times_by_host.get(host, {}).items() if at > now
+        self._actor_close_retry_times_by_host[host] = {
+            actor: at for actor, at in self._actor_close_retry_times_by_host.get(host, {}).items() if at > now
         }
-        return tuple(self._guest_close_retry_times_by_host[host])
+        return tuple(self._actor_close_retry_times_by_host[host])
 
     def on_host_report(self, host: str, report: HostReport) -> None:
         """Close the primaries and replicas that a host actor reports as idle for long enough to hibernate.
@@ -124,36 +124,38 @@ class Hibernator:
         awake, closing, kept = (
             self._databases.awake_databases,
             self._closing_actors_by_host.setdefault(host, set()),
-            {*self.unclosable_guests(host)},
+            {*self.actors_that_failed_to_close(host)},
         )
         leaving = sum(awake.host_of(actor) == host for actor in closing)
-        excess = guest_count_to_evict(awake.occupied_slot_count(host) - leaving, report.capacity)
+        excess = guest_count_to_evict(awake.used_and_reserved_slot_count(host) - leaving, report.capacity)
         for actor, idle_seconds in report.idle_actors:
-            entry = self._databases.find_active(database_of_actor(actor))
+            entry = self._databases.find_active_database(database_of_actor(actor))
             if entry is None or entry.hosts_by_actor.get(actor) != host or actor in closing or actor in kept:
                 continue
             is_primary = actor == primary_name(entry.name)
             # A replica waits longer, because it usually closes with its database.
-            due_seconds = max(self.hibernate_after_seconds, limits.MIN_AWAKE_SECONDS) * (
+            due_seconds = max(self.hibernate_after_seconds, limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS) * (
                 1 if is_primary else 2
             )
             is_due = bool(self.hibernate_after_seconds) and idle_seconds >= due_seconds
-            is_due = is_due and (is_primary or not has_static_replicas(entry))
+            is_due = is_due and (is_primary or not has_always_on_replicas(entry))
             is_evicted = excess > 0 and idle_seconds >= MIN_IDLE_SECONDS_BEFORE_EVICTION
-            if (is_due or is_evicted) and len(closing) < _MAX_PENDING_GUEST_CLOSES_PER_HOST:
+            if (is_due or is_evicted) and len(closing) < _MAX_PENDING_ACTOR_CLOSES_PER_HOST:
                 excess -= 1
                 closing.add(actor)
-                self._spawn(self._close_guest(host, entry, actor, idle_seconds, is_evicted=is_evicted))
+                self._spawn_task(
+                    self._close_idle_hosted_actor(host, entry, actor, idle_seconds, is_evicted=is_evicted)
+                )
 
-    async def _close_guest(
+    async def _close_idle_hosted_actor(
         self, host: str, entry: DatabaseEntry, actor: str, idle_seconds: float, *, is_evicted: bool
     ) -> None:
         is_closed = False
-        async with self._guest_close_semaphore_by_host.setdefault(
+        async with self._actor_close_semaphore_by_host.setdefault(
             host, asyncio.Semaphore(_MAX_CONCURRENT_ACTOR_CLOSES_PER_HOST)
         ):
             with contextlib.suppress(Error):
-                if actor != primary_name(entry.name) and not has_static_replicas(entry):
+                if actor != primary_name(entry.name) and not has_always_on_replicas(entry):
                     is_closed = await self._close_replica(entry, actor)
                 elif is_evicted:
                     is_closed = await self.hibernate(
@@ -164,15 +166,15 @@ class Hibernator:
         self._closing_actors_by_host[host].discard(actor)
         if not is_closed:
             seconds = min(idle_seconds / 2, _MAX_HIBERNATION_RETRY_SECONDS) if entry.route.replicas else 0.0
-            self._guest_close_retry_times_by_host[host][actor] = boottime() + max(
+            self._actor_close_retry_times_by_host[host][actor] = boottime() + max(
                 seconds, _ACTOR_CLOSE_RETRY_SECONDS
             )
 
     async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
-        async with self._databases.lock_entry(entry) as now:
+        async with self._databases.lock_and_get_current_entry(entry) as now:
             if actor in now.hosts_by_actor:
                 others = {name: host for name, host in now.hosts_by_actor.items() if name != actor}
-                await self._databases.commit_entry(now.with_hosts(others))
+                await self._databases.commit_entry(now.with_host_actor_assignments(others))
                 await self._reconciler.reconcile(entry.name)
         return True
 
@@ -193,6 +195,8 @@ async def quiesce_primary(
 
     Return the database's follower membership, or None if the primary continues to serve.
     """
-    seconds = limits.QUIESCE_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
-    primary = cluster.actor_proxy(Primary, primary_name(entry.name), host=entry.primary_host, seconds=seconds)
+    seconds = limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
+    primary = cluster.actor_proxy(
+        Primary, primary_name(entry.name), host=entry.primary_host_actor, seconds=seconds
+    )
     return await primary.quiesce(entry.database_id, idle_seconds, compacts)

@@ -9,7 +9,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.retention import delete_archive, find_orphaned_forks, update_retention_reference_time
+from raylite.actors.cold.retention import advance_lagging_retention_clock, delete_archive, find_orphaned_forks
 from raylite.actors.cold.store import Store
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime
@@ -17,11 +17,11 @@ from raylite.actors.registry.catalogue.catalogue import Catalogue, DeletedDataba
 from raylite.policies.catalogue import Fork
 from raylite.policies.errors import Error, NotAllowed, Unavailable
 from raylite.policies.limits import (
-    COLD_LONGEST_RETRY_SECONDS,
     COLD_RETENTION_CHECK_SECONDS,
+    COLD_STORAGE_MAX_RETRY_SECONDS,
+    DROP_LOG_REQUEST_RESEND_SECONDS,
     FOLLOWER_GONE_SECONDS,
     MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
-    RESEND_LOG_DROP_DELAY_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,
 )
 from raylite.policies.system import Settings
@@ -33,18 +33,18 @@ class FollowerDataRemover:
     """Asks the followers to drop deleted databases, until none of them can hold any data.
 
     A follower drops its log and removes the database's files on its node. Every follower is asked immediately, and
-    again after `RESEND_LOG_DROP_DELAY_SECONDS`, when no pending start of a process can create files any more. An
+    again after `DROP_LOG_REQUEST_RESEND_SECONDS`, when no pending start of a process can create files any more. An
     absent follower is asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks
     its own logs with the registry on its return.
 
     With `cold`, a tombstone stays until `ColdStorageRemover` has removed the database's objects too.
 
     Attributes:
-        has_pending_tombstones: Whether a tombstone may need another round.
+        may_have_databases_to_drop: Whether a tombstone may need another round.
     """
 
     def __init__(self, catalogue: Catalogue, ask: SendDropRequest, *, cold: bool) -> None:
-        self.has_pending_tombstones = True
+        self.may_have_databases_to_drop = True
         self._catalogue, self._send_drop_request, self._has_cold_storage = catalogue, ask, cold
         self._followers_that_confirmed_drop: dict[tuple[str, bool], set[str]] = {}
 
@@ -53,15 +53,15 @@ class FollowerDataRemover:
 
         Raises the catalogue's errors.
         """
-        if not self.has_pending_tombstones:
+        if not self.may_have_databases_to_drop:
             return
         deleted = await self._catalogue.tombstones_awaiting_follower_drop()
-        self.has_pending_tombstones, responsive = bool(deleted), set(present)
+        self.may_have_databases_to_drop, responsive = bool(deleted), set(present)
         for one in deleted:
             seconds = (now_us - one.deleted_us) / 1e6
             if (
                 await self._drop_database_on_followers(one, present, responsive, seconds)
-                and seconds >= RESEND_LOG_DROP_DELAY_SECONDS
+                and seconds >= DROP_LOG_REQUEST_RESEND_SECONDS
             ):
                 await self._catalogue.mark_dropped_by_followers(one.database_id)
                 if not self._has_cold_storage:
@@ -79,7 +79,7 @@ class FollowerDataRemover:
         A follower that fails is removed from `responsive`, and is skipped until the next round.
         """
         done = self._followers_that_confirmed_drop.setdefault(
-            (deleted.database_id, seconds >= RESEND_LOG_DROP_DELAY_SECONDS), set()
+            (deleted.database_id, seconds >= DROP_LOG_REQUEST_RESEND_SECONDS), set()
         )
         asked = sorted(responsive - done)
         request = m.Drop(deleted.database_id)
@@ -94,7 +94,7 @@ class FollowerDataRemover:
         return done >= {one.follower for one in members}.union(present)
 
 
-WallClockMicroseconds = Callable[[], int]
+GetUnixTimeMicroseconds = Callable[[], int]
 
 
 class ColdStorageRemover:
@@ -122,14 +122,14 @@ class ColdStorageRemover:
         catalogue: Catalogue,
         removal: FollowerDataRemover,
         settings: Settings,
-        clock_us: WallClockMicroseconds,
+        clock_us: GetUnixTimeMicroseconds,
         open_at: Callable[[str], Store] = open_store,
         is_foreign: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         self.last_error_message, self._is_store_unavailable = "", False
         self._open_store_at_location, self._has_conflicting_catalogue_archive = open_at, is_foreign
         self._catalogue, self._follower_data_remover, self._settings = catalogue, removal, settings
-        self._clock_us = clock_us
+        self._get_unix_time_us = clock_us
 
     async def run(self) -> None:
         """Remove expired data from cold storage once a day until cancelled, and sooner after a failure.
@@ -141,7 +141,7 @@ class ColdStorageRemover:
             pause = (
                 COLD_RETENTION_CHECK_SECONDS if self.last_error_message else UNREFERENCED_OBJECT_GRACE_SECONDS
             )
-            await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_store_unavailable else pause)
+            await asyncio.sleep(COLD_STORAGE_MAX_RETRY_SECONDS if self._is_store_unavailable else pause)
 
     async def run_once(self) -> None:
         """Remove the expired data of deleted databases from cold storage.
@@ -153,14 +153,14 @@ class ColdStorageRemover:
         try:
             store = await asyncio.to_thread(self._open_cold_store)
             now = await asyncio.to_thread(store.now)
-            skew = now - self._clock_us() / 1e6
+            skew = now - self._get_unix_time_us() / 1e6
             if abs(skew) > MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS:
                 problems.append(
                     f"the clock of cold storage differs from the registry's clock by {skew:+.0f} s. "
                     "Deleted databases stay in cold storage until the wrong clock is corrected"
                 )
             else:
-                settled_at = await asyncio.to_thread(update_retention_reference_time, store, now)
+                settled_at = await asyncio.to_thread(advance_lagging_retention_clock, store, now)
                 if (
                     settled_at is not None
                     and self._has_conflicting_catalogue_archive is not None
@@ -171,7 +171,7 @@ class ColdStorageRemover:
                         "conflicting history of the catalogue. See docs/operations/recovery.md"
                     )
                 elif settled_at is not None:
-                    await self._record_abandoned_forks(store, settled_at)
+                    await self._tombstone_abandoned_forks(store, settled_at)
                     until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
                     due = await self._catalogue.tombstone_ids(until_us)
                     problems += [await self._remove_expired_objects(store, one, settled_at) for one in due]
@@ -195,7 +195,7 @@ class ColdStorageRemover:
 
         def make() -> Fork:
             archive = Archive(self._open_cold_store(), former.tombstone.database_id)
-            seconds = (self._clock_us() - former.tombstone.deleted_us) / 1e6
+            seconds = (self._get_unix_time_us() - former.tombstone.deleted_us) / 1e6
             held = archive.inspect() if seconds < self._settings.retention_seconds else None
             if held is None:
                 raise NotAllowed(
@@ -225,11 +225,11 @@ class ColdStorageRemover:
             return f"could not remove deleted database {database_id} from cold storage: {error.summary}"
         return ""
 
-    async def _record_abandoned_forks(self, store: Store, now: float) -> None:
+    async def _tombstone_abandoned_forks(self, store: Store, now: float) -> None:
         known = [*await self._catalogue.database_ids(), *await self._catalogue.tombstone_ids()]
         for one in sorted(await asyncio.to_thread(find_orphaned_forks, store, frozenset(known), now)):
-            await self._catalogue.add_abandoned_fork_tombstone(one, self._clock_us())
-            self._follower_data_remover.has_pending_tombstones = True
+            await self._catalogue.add_abandoned_fork_tombstone(one, self._get_unix_time_us())
+            self._follower_data_remover.may_have_databases_to_drop = True
 
     def _open_cold_store(self) -> Store:
         store = self._open_store_at_location(self._settings.cold)

@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
-from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_static_replicas
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_always_on_replicas
 from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -35,7 +35,7 @@ class DatabaseWaker:
     def __init__(
         self, databases: DatabaseEntryStore, reconciler: DatabaseActorReconciler, spawn: SpawnTask
     ) -> None:
-        self._databases, self._reconciler, self._spawn = databases, reconciler, spawn
+        self._databases, self._reconciler, self._spawn_task = databases, reconciler, spawn
         self._pending_wakes_by_name: dict[str, WakeResultFuture] = {}
         self._wake_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
 
@@ -45,7 +45,10 @@ class DatabaseWaker:
         With `briefly`, the database will soon hibernate again, so it takes no dedicated slot. See `Registry.wake`.
         """
         if name not in self._pending_wakes_by_name:
-            entry, instance = self._databases.find_active(name), self._reconciler.tracked_primary(name)
+            entry, instance = (
+                self._databases.find_active_database(name),
+                self._reconciler.find_tracked_primary_actor(name),
+            )
             if entry and instance and instance.is_started:
                 return entry
             if len(self._pending_wakes_by_name) >= _MAX_DATABASES_WAITING_TO_WAKE:
@@ -54,7 +57,7 @@ class DatabaseWaker:
                     _MAX_DATABASES_WAITING_TO_WAKE,
                 )
             self._pending_wakes_by_name[name] = asyncio.get_running_loop().create_future()
-            self._spawn(self._wake(name, briefly=briefly))
+            self._spawn_task(self._wake(name, briefly=briefly))
         awaited = "a host"
         try:
             async with asyncio.timeout(_DATABASE_WAKE_TIMEOUT_SECONDS):
@@ -62,7 +65,9 @@ class DatabaseWaker:
                 if isinstance(outcome, Error):
                     raise outcome
                 awaited = "other databases"
-                while (instance := self._reconciler.tracked_primary(name)) and not instance.is_started:  # noqa: ASYNC110
+                while (
+                    instance := self._reconciler.find_tracked_primary_actor(name)
+                ) and not instance.is_started:  # noqa: ASYNC110
                     await asyncio.sleep(_PRIMARY_START_POLL_SECONDS)
         except TimeoutError:
             raise Unreachable(
@@ -82,8 +87,8 @@ class DatabaseWaker:
             self._pending_wakes_by_name.pop(name).set_result(outcome)
 
     async def _start_primary(self, name: str, *, briefly: bool) -> DatabaseEntry:
-        async with self._databases.lock_name(name):
-            if (entry := self._databases.find_active(name)) is None:
+        async with self._databases.lock_database_name(name):
+            if (entry := self._databases.find_active_database(name)) is None:
                 async with self._wake_semaphore:
                     entry = await self._databases.get(name)
                 async with (
@@ -91,7 +96,7 @@ class DatabaseWaker:
                     self._wake_semaphore,
                 ):
                     entry = await self._databases.commit_entry(active)
-                if not entry.primary_host or has_static_replicas(entry):
+                if not entry.primary_host_actor or has_always_on_replicas(entry):
                     self._reconciler.schedule_reconcile(name)  # for the replicas
             # If the database was active already, the caller should learn why the primary does not start.
             await self._reconciler.reconcile(name, replicas=False)

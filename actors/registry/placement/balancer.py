@@ -54,8 +54,8 @@ class PlacementBalancer:
             cluster,
             surveyor,
         )
-        self._config, self._spawn = config, spawn
-        self._busy_databases = promotion.BusyDatabases()
+        self._config, self._spawn_task = config, spawn
+        self._busy_database_tracker = promotion.BusyDatabaseTracker()
         self._pending_placement_checks: dict[str, None] = {}
         self._move_retry_at_by_database: dict[str, float] = {}
         self._move_cooldown_end_by_database: dict[str, float] = {}
@@ -71,12 +71,12 @@ class PlacementBalancer:
 
         Start to replace the host actor if one of its primaries or replicas cannot be stopped.
         """
-        self._busy_databases.record_query_rates(report.busy_actors, boottime())
-        if self._busy_databases.promotion_candidates(boottime()):
+        self._busy_database_tracker.record_query_rates(report.busy_actors, boottime())
+        if self._busy_database_tracker.candidates_for_dedicated_actors(boottime()):
             self._rebalance_requested.set()
-        if report.stuck_actors and not host.has_stuck_guest:
-            host.has_stuck_guest = True
-            self._spawn(self._replace_stuck_host(host, report.stuck_actors))
+        if report.stuck_actors and not host.has_unstoppable_actor:
+            host.has_unstoppable_actor = True
+            self._spawn_task(self._replace_stuck_host(host, report.stuck_actors))
 
     async def run(self) -> None:
         """Move databases between hosts and dedicated actors as their load and placement require, until cancelled."""
@@ -94,7 +94,7 @@ class PlacementBalancer:
             }
             for name in [*self._pending_placement_checks]:
                 if name not in self._move_retry_at_by_database:
-                    await self._enforce_placement(name)
+                    await self._move_to_match_placement_mode(name)
             with contextlib.suppress(Error):
                 await self._promote_busiest_to_dedicated()
             with contextlib.suppress(TimeoutError):
@@ -107,20 +107,20 @@ class PlacementBalancer:
         )
         with contextlib.suppress(Error):  # the next report starts another attempt
             await self._database_mover.evacuate_and_replace_host(host, stuck)
-        host.has_stuck_guest = False
+        host.has_unstoppable_actor = False
 
-    async def _enforce_placement(self, name: str) -> None:
+    async def _move_to_match_placement_mode(self, name: str) -> None:
         del self._pending_placement_checks[name]
         entry = self._databases.awake_databases.entries_by_name.get(name)
         if entry is None or self._placement_mode(entry) is not (
-            PlacementMode.DEDICATED if entry.primary_host else PlacementMode.SHARED
+            PlacementMode.DEDICATED if entry.primary_host_actor else PlacementMode.SHARED
         ):
             return
         await self._move_database(
             name,
-            self._database_mover.promote_to_dedicated
-            if entry.primary_host
-            else self._database_mover.demote_to_host,
+            self._database_mover.move_to_dedicated_actors
+            if entry.primary_host_actor
+            else self._database_mover.move_to_shared_host,
         )
         self._pending_placement_checks[name] = (
             None  # the move may have failed, or the placement may have changed again
@@ -128,39 +128,43 @@ class PlacementBalancer:
 
     async def _promote_busiest_to_dedicated(self) -> None:
         awake = self._databases.awake_databases
-        for name, rate in self._busy_databases.promotion_candidates(boottime()):
-            entry = self._databases.find_active(name)
-            if entry is None or not entry.primary_host or not self._may_move_database(entry):
+        for name, rate in self._busy_database_tracker.candidates_for_dedicated_actors(boottime()):
+            entry = self._databases.find_active_database(name)
+            if entry is None or not entry.primary_host_actor or not self._may_move_database(entry):
                 continue
             slots = max_dedicated_databases(
                 self._config, len(await self._node_surveyor.nodes_eligible_for_actors(cached=True))
             )
-            if awake.occupied_slot_count("") >= slots:
-                displaced_name = promotion.database_to_demote(
+            if awake.used_and_reserved_slot_count("") >= slots:
+                displaced_name = promotion.database_to_move_to_shared_host(
                     await self._measure_dedicated_query_rates(), rate
                 )
-                is_still_busy = name in dict(self._busy_databases.promotion_candidates(boottime()))
+                is_still_busy = name in dict(
+                    self._busy_database_tracker.candidates_for_dedicated_actors(boottime())
+                )
                 if not (
                     displaced_name
                     and is_still_busy
                     and await self._move_database(
-                        displaced_name, self._database_mover.demote_to_host, for_load=True
+                        displaced_name, self._database_mover.move_to_shared_host, for_load=True
                     )
                 ):
                     return
-            if awake.occupied_slot_count("") < slots:
-                await self._move_database(name, self._database_mover.promote_to_dedicated, for_load=True)
+            if awake.used_and_reserved_slot_count("") < slots:
+                await self._move_database(name, self._database_mover.move_to_dedicated_actors, for_load=True)
             return
 
     async def _move_database(
         self, name: str, move: Callable[[str], Awaitable[bool]], *, for_load: bool = False
     ) -> bool:
-        entry = self._databases.find_active(name)
+        entry = self._databases.find_active_database(name)
         if for_load and (entry is None or not self._may_move_database(entry)):
             return False
         with contextlib.suppress(Error):
             if await move(name):
-                self._move_cooldown_end_by_database[name] = boottime() + promotion.MIN_SECONDS_BETWEEN_MOVES
+                self._move_cooldown_end_by_database[name] = (
+                    boottime() + promotion.DATABASE_MOVE_COOLDOWN_SECONDS
+                )
                 return True
         self._move_retry_at_by_database[name] = boottime() + _MOVE_RETRY_SECONDS
         return False
@@ -189,7 +193,7 @@ class PlacementBalancer:
         after, seconds = await self._fetch_query_counts(entries), boottime() - began
         return {
             entry.name: max(
-                abs(after.get(one, 0) - before.get(one, 0)) for one in entry.hosts_of_expected_actors
+                abs(after.get(one, 0) - before.get(one, 0)) for one in entry.host_actor_by_primary_or_replica
             )
             / seconds
             for entry in entries
@@ -209,6 +213,6 @@ class PlacementBalancer:
                     counts[actor] = status.work.queries
 
         await asyncio.gather(
-            *(sample(actor) for entry in entries for actor in entry.hosts_of_expected_actors)
+            *(sample(actor) for entry in entries for actor in entry.host_actor_by_primary_or_replica)
         )
         return counts

@@ -21,7 +21,7 @@ from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.errors import Error
-from raylite.policies.hosting import GuestConfig, HostAssignments, HostReport
+from raylite.policies.hosting import HostAssignments, HostReport, PrimaryOrReplicaConfig
 from raylite.policies.placement.hosts import HostLoad
 from raylite.policies.quorum import majority
 from raylite.policies.restarts import RestartCause
@@ -37,7 +37,7 @@ _HOST_SUSPECTED_AFTER_SECONDS: Final = 3.0
 
 Polls add load, so they then slow to one a second.
 """
-_GUEST_ASSIGNMENT_TIMEOUT_SECONDS: Final = 1.0
+_ACTOR_ASSIGNMENT_TIMEOUT_SECONDS: Final = 1.0
 """Time to wait for a host to start or stop its guests as assigned. A slower host applies the change later."""
 _PARTITIONED_HOST_GRACE_SECONDS: Final = 5.0
 """Time for which a host may fail to reach a quorum of followers before it is moved to another node.
@@ -54,8 +54,8 @@ class HostSupervisorDependencies:
 
     Attributes:
         on_host_report: Called with each load report from a host actor.
-        get_unclosable_guests: Returns a host actor's primaries and replicas that cannot be closed for now.
-        on_capacity_change: Called when a host actor may have gained a free slot.
+        get_actors_that_failed_to_close: Returns a host actor's primaries and replicas that cannot be closed for now.
+        on_host_capacity_change: Called when a host actor may have gained a free slot.
     """
 
     cluster: Cluster
@@ -66,8 +66,8 @@ class HostSupervisorDependencies:
     failure_detector: FailureDetector
     spawn: SpawnTask
     on_host_report: Callable[[HostSupervisor, HostReport], None]
-    get_unclosable_guests: Callable[[str], tuple[str, ...]]
-    on_capacity_change: Callable[[], None]
+    get_actors_that_failed_to_close: Callable[[str], tuple[str, ...]]
+    on_host_capacity_change: Callable[[], None]
 
 
 class HostSupervisor:
@@ -79,18 +79,22 @@ class HostSupervisor:
         node: The node on which the host actor runs or should start, or "".
         max_hosted_actors: How many guests fit according to the last report, or 0 before the first.
         busiest_actor_query_rates: The busiest guests in the last report, with their queries per second.
-        has_stuck_guest: Whether the process is about to be replaced, because a guest cannot be stopped.
-        has_received_full_guest_list: Whether the host actor has applied a complete list of its guests from
+        has_unstoppable_actor: Whether the process is about to be replaced, because a guest cannot be stopped.
+        has_applied_full_assignments: Whether the host actor has applied a complete list of its guests from
             this registry.
     """
 
     def __init__(self, name: str, node: str, context: HostSupervisorDependencies) -> None:
         self.name, self.region, self.node, self._dependencies = name, name.split(":")[1], node, context
-        self.max_hosted_actors, self.has_stuck_guest, self.has_received_full_guest_list = 0, False, False
+        self.max_hosted_actors, self.has_unstoppable_actor, self.has_applied_full_assignments = (
+            0,
+            False,
+            False,
+        )
         self.busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
         self._cluster, self._awake_databases = context.cluster, context.databases.awake_databases
-        self._is_responding = self._are_guest_assignments_synced = False
-        self._full_guest_list_request_id = 0
+        self._is_responding = self._are_actor_assignments_synced = False
+        self._assignment_sync_request_id = 0
         self._assignment_sync_needed = asyncio.Event()
         self._partitioned_since: float | None = None
         self._next_relocation_allowed_at = 0.0
@@ -106,7 +110,7 @@ class HostSupervisor:
     @property
     def is_about_to_stop(self) -> bool:
         """Whether the host process is about to end, and so takes no new primaries or replicas."""
-        return self.has_stuck_guest or self.is_draining
+        return self.has_unstoppable_actor or self.is_draining
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -123,24 +127,26 @@ class HostSupervisor:
             self._stop_event.set()
 
     @property
-    def placement_load(self) -> HostLoad:
+    def actor_count_and_capacity(self) -> HostLoad:
         """How many primaries and replicas the host actor has and can hold, for placement decisions.
 
         The capacity is given as 0 while the host actor is unavailable for new ones.
         """
         is_available = (
-            self._is_responding and self._are_guest_assignments_synced and not self.is_about_to_stop
+            self._is_responding and self._are_actor_assignments_synced and not self.is_about_to_stop
         )
         return HostLoad(
             self.name,
             self.node,
-            self._awake_databases.occupied_slot_count(self.name),
+            self._awake_databases.used_and_reserved_slot_count(self.name),
             self.max_hosted_actors if is_available else 0,
         )
 
     # Assignments
 
-    async def send_assignments(self, start: tuple[GuestConfig, ...] = (), stop: tuple[str, ...] = ()) -> None:
+    async def send_actor_assignments(
+        self, start: tuple[PrimaryOrReplicaConfig, ...] = (), stop: tuple[str, ...] = ()
+    ) -> None:
         """Tell the host actor which primaries and replicas to start and stop. Never raises.
 
         If the request fails, the host actor is later sent the complete list of its assignments.
@@ -159,27 +165,27 @@ class HostSupervisor:
 
         self._dependencies.spawn(send())
         try:
-            async with asyncio.timeout(_GUEST_ASSIGNMENT_TIMEOUT_SECONDS):
+            async with asyncio.timeout(_ACTOR_ASSIGNMENT_TIMEOUT_SECONDS):
                 await done.wait()
         except TimeoutError:
             if stop:  # if the database returned here first, the host would keep the old guest
                 self._request_assignment_sync()
 
     def _request_assignment_sync(self) -> None:
-        self._are_guest_assignments_synced = False
+        self._are_actor_assignments_synced = False
         self._assignment_sync_needed.set()
 
     async def _run_assignment_sync(self) -> None:
         while True:
             await self._assignment_sync_needed.wait()
             self._assignment_sync_needed.clear()
-            request = self._full_guest_list_request_id
+            request = self._assignment_sync_request_id
             try:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
                 await self._dependencies.databases.catalogue.check_lease()
                 version, guests = (
                     self._dependencies.message_version_counter.next_version(),
-                    self._awake_databases.guest_configs(self.name),
+                    self._awake_databases.actor_configs_for_host(self.name),
                 )
                 host = self._cluster.actor_proxy(Host, self.name)
                 await host.assign(HostAssignments(version, guests, (), True, request))
@@ -187,19 +193,21 @@ class HostSupervisor:
                 self._assignment_sync_needed.set()
                 await asyncio.sleep(_HOST_PROBE_INTERVAL_SECONDS)
             else:
-                self._are_guest_assignments_synced, self.has_received_full_guest_list = (
+                self._are_actor_assignments_synced, self.has_applied_full_assignments = (
                     not self._assignment_sync_needed.is_set(),
                     True,
                 )
-                self._dependencies.on_capacity_change()
+                self._dependencies.on_host_capacity_change()
 
     # Supervision
 
-    async def refresh_report(self) -> None:
+    async def refresh_load_report(self) -> None:
         """Fetch and handle the host actor's load report without waiting for the next poll. Never raises."""
         with contextlib.suppress(Error):
             host = self._cluster.actor_proxy(Host, self.name, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
-            self._handle_report(await host.report(0.0, self._dependencies.get_unclosable_guests(self.name)))
+            self._handle_load_report(
+                await host.report(0.0, self._dependencies.get_actors_that_failed_to_close(self.name))
+            )
 
     async def refresh_host_node(self) -> None:
         """Set `node` to the node on which Ray runs the host actor. Raises an `Error` if the lookup fails."""
@@ -226,34 +234,34 @@ class HostSupervisor:
         self._dependencies.failure_detector.record_replacement(self.name)
 
     async def _supervise(self) -> None:
-        with contextlib.suppress(Error):  # `_wait_for_next_report` tries again
+        with contextlib.suppress(Error):  # `_wait_for_next_load_report` tries again
             await self._cluster.start_host(self.name, self.region, self.node)
         self._request_assignment_sync()  # an earlier registry may have left changes unsent
         while True:
-            report = await self._wait_for_next_report()
+            report = await self._wait_for_next_load_report()
             is_back = not self._is_responding
-            self._handle_report(report)
+            self._handle_load_report(report)
             with contextlib.suppress(Error):
                 if is_back or report.full_list_request_id:
                     await self.refresh_host_node()
                 await self._relocate_if_partitioned(report)
 
-    def _handle_report(self, report: HostReport) -> None:
+    def _handle_load_report(self, report: HostReport) -> None:
         self.max_hosted_actors, self.busiest_actor_query_rates, self._is_responding = (
             report.capacity,
             report.busy_actors,
             True,
         )
         if report.full_list_request_id:
-            self._full_guest_list_request_id = report.full_list_request_id
+            self._assignment_sync_request_id = report.full_list_request_id
             self._assignment_sync_needed.set()
         self._dependencies.on_host_report(self, report)
-        self._dependencies.on_capacity_change()
+        self._dependencies.on_host_capacity_change()
 
-    async def _wait_for_next_report(self) -> HostReport:
+    async def _wait_for_next_load_report(self) -> HostReport:
         """Poll the host actor until it returns a load report. Replace the actor meanwhile if it has failed."""
         arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
-        polling = asyncio.create_task(self._poll_for_report(arrived))
+        polling = asyncio.create_task(self._poll_for_load_report(arrived))
         try:
             await asyncio.wait(
                 [arrived], timeout=HOST_REPORT_LONG_POLL_SECONDS + _HOST_REPORT_OVERDUE_SECONDS
@@ -267,11 +275,13 @@ class HostSupervisor:
             polling.cancel()
         return arrived.result()
 
-    async def _poll_for_report(self, arrived: asyncio.Future[HostReport]) -> None:
+    async def _poll_for_load_report(self, arrived: asyncio.Future[HostReport]) -> None:
         async def ask(seconds: float) -> None:
             with contextlib.suppress(Error):
                 host = self._cluster.actor_proxy(Host, self.name, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
-                report = await host.report(seconds, self._dependencies.get_unclosable_guests(self.name))
+                report = await host.report(
+                    seconds, self._dependencies.get_actors_that_failed_to_close(self.name)
+                )
                 if not arrived.done():
                     arrived.set_result(report)
 
@@ -287,7 +297,7 @@ class HostSupervisor:
             seconds = 0.0
 
     async def _replace_if_failed(self, arrived: asyncio.Future[HostReport]) -> None:
-        failure = await self._dependencies.failure_detector.watch_actor(
+        failure = await self._dependencies.failure_detector.wait_for_failure_or_recovery(
             self.name, lambda: asyncio.shield(arrived)
         )
         if failure is None:

@@ -19,14 +19,14 @@ from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.hosting import HostReport, host_name
+from raylite.policies.hosting import HostReport, host_actor_name
 from raylite.policies.lru import SqlCache
 from raylite.policies.placement.hosts import (
     HostLoad,
     choose_host,
-    choose_host_for_wake,
-    choose_node_for_host,
-    needs_another_host,
+    choose_host_for_waking_database,
+    choose_node_for_host_actor,
+    needs_another_host_actor,
 )
 from raylite.policies.system import Node, Settings, database_of_actor, primary_name
 
@@ -34,7 +34,7 @@ _FREE_SLOT_WAIT_SECONDS: Final = 3.0
 """Time that a primary or replica waits for a slot while all hosts are full."""
 _EVICTION_POLL_SECONDS: Final = 0.1
 """Interval at which full hosts are asked for idle guests to evict, while a primary or replica waits for a slot."""
-_GUEST_LAST_NODE_CACHE_SIZE: Final = 65_536
+_CLOSED_ACTOR_NODE_CACHE_SIZE: Final = 65_536
 """Number of closed hosted actors whose last node is remembered. Others may have to restore from cold storage."""
 
 
@@ -55,7 +55,7 @@ class HostPool:
         settings: Settings,
         spawn: SpawnTask,
         on_report: Callable[[HostSupervisor, HostReport], None],
-        unclosable_guests: Callable[[str], tuple[str, ...]],
+        actors_that_failed_to_close: Callable[[str], tuple[str, ...]],
     ) -> None:
         self._supervisor_dependencies = HostSupervisorDependencies(
             cluster,
@@ -66,14 +66,14 @@ class HostPool:
             detector,
             spawn,
             on_report,
-            unclosable_guests,
+            actors_that_failed_to_close,
             self.notify_slot_waiters,
         )
         self._awake_databases, self._settings = databases.awake_databases, settings
         self._supervisors: dict[str, HostSupervisor] = {}
         self._capacity_changed_event = asyncio.Event()
-        self._report_refreshed_at_by_host: dict[str, float] = {}
-        self._last_node_by_guest: SqlCache[str] = SqlCache(_GUEST_LAST_NODE_CACHE_SIZE)
+        self._last_eviction_poll_at_by_host: dict[str, float] = {}
+        self._last_node_by_closed_actor: SqlCache[str] = SqlCache(_CLOSED_ACTOR_NODE_CACHE_SIZE)
 
     @property
     def host_names(self) -> list[str]:
@@ -88,7 +88,10 @@ class HostPool:
     async def adopt_existing_hosts(self) -> None:
         """Start to supervise each host actor that is running, or has primaries or replicas assigned to it."""
         for name in sorted(
-            {*await self._supervisor_dependencies.cluster.host_names(), *self._awake_databases.occupied_hosts}
+            {
+                *await self._supervisor_dependencies.cluster.host_names(),
+                *self._awake_databases.non_empty_host_names,
+            }
         ):
             _ = self[name]
 
@@ -97,7 +100,7 @@ class HostPool:
 
         Raises an `Error` if it still has primaries or replicas, or cannot be killed.
         """
-        if guests := self._awake_databases.occupied_slot_count(name):
+        if guests := self._awake_databases.used_and_reserved_slot_count(name):
             raise Unreachable(name, f"the host still has {guests:,} guests")
         await self[name].stop()
         del self._supervisors[name]
@@ -107,9 +110,9 @@ class HostPool:
         self._capacity_changed_event.set()
         self._capacity_changed_event = asyncio.Event()
 
-    def on_guest_closed(self, actor: str, host: str) -> None:
+    def on_hosted_actor_closed(self, actor: str, host: str) -> None:
         """Remember which node keeps a closed primary's or replica's files, and wake tasks that need a slot."""
-        self._last_node_by_guest.put(actor, self[host].node)
+        self._last_node_by_closed_actor.put(actor, self[host].node)
         self.notify_slot_waiters()
 
     @contextlib.asynccontextmanager
@@ -127,18 +130,22 @@ class HostPool:
         is_primary, began = actor == primary_name(database_of_actor(actor)), boottime()
         while True:
             loads = self._host_loads(region)
-            if needs_another_host(
+            if needs_another_host_actor(
                 [one for one in loads if not self[one.name].is_about_to_stop], for_primary=is_primary
             ):
                 self._start_host(region, in_region)
-            last_node = self._last_node_by_guest.get(actor, "")
-            if host := choose_host(loads, node) if node else choose_host_for_wake(loads, last_node):
+            last_node = self._last_node_by_closed_actor.get(actor, "")
+            if (
+                host := choose_host(loads, node)
+                if node
+                else choose_host_for_waking_database(loads, last_node)
+            ):
                 break
-            await self._wait_for_slot(actor, region, boottime() - began)
+            await self._wait_for_free_host_slot(actor, region, boottime() - began)
         with self._awake_databases.reserve_slot(actor, host):
             yield host
 
-    async def has_alternative_host(self, host: HostSupervisor) -> bool:
+    async def has_room_on_another_host(self, host: HostSupervisor) -> bool:
         """Return whether another host actor in the same region has a free slot, or a new one can be started."""
         nodes, loads = await self._nodes_in_region(host.region), self._host_loads(host.region)
         can_start = self._choose_node_for_new_host(host.region, nodes) is not None
@@ -157,20 +164,22 @@ class HostPool:
     def _choose_node_for_new_host(self, region: str, nodes: list[Node]) -> str | None:
         ids, head = [one.id for one in nodes], next((one.id for one in nodes if one.head), "")
         staying = [one for one in self._host_loads(region) if not self[one.name].is_draining]
-        return choose_node_for_host(staying, ids, self._settings.config.hosts_per_node, head)
+        return choose_node_for_host_actor(staying, ids, self._settings.config.hosts_per_node, head)
 
     def _host_loads(self, region: str) -> list[HostLoad]:
-        return [one.placement_load for one in self._supervisors.values() if one.region == region]
+        return [one.actor_count_and_capacity for one in self._supervisors.values() if one.region == region]
 
     def _start_host(self, region: str, nodes: list[Node]) -> None:
         node = self._choose_node_for_new_host(region, nodes)
         if node is not None:
             name = next(
-                name for number in count() if (name := host_name(region, number)) not in self._supervisors
+                name
+                for number in count()
+                if (name := host_actor_name(region, number)) not in self._supervisors
             )
             self._supervisors[name] = HostSupervisor(name, node, self._supervisor_dependencies)
 
-    async def _wait_for_slot(self, actor: str, region: str, waited_seconds: float) -> None:
+    async def _wait_for_free_host_slot(self, actor: str, region: str, waited_seconds: float) -> None:
         loads, changed = self._host_loads(region), self._capacity_changed_event
         if all(one.max_guests for one in loads) and waited_seconds >= _FREE_SLOT_WAIT_SECONDS:
             raise Overloaded(
@@ -183,12 +192,12 @@ class HostPool:
         for one in loads:
             if (
                 one.max_guests
-                and boottime() - self._report_refreshed_at_by_host.get(one.name, 0.0)
+                and boottime() - self._last_eviction_poll_at_by_host.get(one.name, 0.0)
                 >= _EVICTION_POLL_SECONDS
             ):
-                self._report_refreshed_at_by_host[one.name] = boottime()
+                self._last_eviction_poll_at_by_host[one.name] = boottime()
                 self._supervisor_dependencies.spawn(
-                    self[one.name].refresh_report()
+                    self[one.name].refresh_load_report()
                 )  # its report starts evictions
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_POLL_SECONDS):

@@ -26,7 +26,7 @@ from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.system import database_of_actor, primary_name
 
-PRIMARY_DRAIN_SECONDS: Final = 2.0
+PRIMARY_DRAIN_TIMEOUT_SECONDS: Final = 2.0
 """Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""
 _PRIMARY_DRAIN_RETRY_SECONDS: Final = 1.0
 """Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
@@ -52,48 +52,52 @@ class DatabaseMover:
             cluster,
         )
 
-    async def promote_to_dedicated(self, name: str) -> bool:
+    async def move_to_dedicated_actors(self, name: str) -> bool:
         """Move a database from a shared host actor to dedicated actors, and return whether it moved.
 
         It stays if it is not in a host actor, its node is draining, or its primary cannot be drained in time.
         """
         actor = primary_name(name)
-        async with self._databases.lock_name(name):
-            entry = self._databases.find_active(name)
-            if entry is None or not entry.primary_host or self._host_pool[entry.primary_host].is_draining:
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
+            if (
+                entry is None
+                or not entry.primary_host_actor
+                or self._host_pool[entry.primary_host_actor].is_draining
+            ):
                 return False
             try:
                 await self._reconciler.reconcile(name, replicas=False)  # an earlier standby must be gone
                 with self._databases.awake_databases.reserve_slot(actor, ""):
                     await self._reconciler.start_standby_primary(
-                        entry, self._host_pool[entry.primary_host].node
+                        entry, self._host_pool[entry.primary_host_actor].node
                     )
                     await self._cluster.actor_proxy(
                         Primary, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
                     ).status()
                     if is_drained := await self._drain_primary(entry):
-                        await self._databases.commit_entry(entry.with_hosts({}))
+                        await self._databases.commit_entry(entry.with_host_actor_assignments({}))
             except BaseException:
                 self._reconciler.schedule_reconcile(name)
                 raise
             await self._reconciler.reconcile(name)
             return is_drained
 
-    async def demote_to_host(self, name: str) -> bool:
+    async def move_to_shared_host(self, name: str) -> bool:
         """Move a database from dedicated actors to a shared host actor, and return whether it moved.
 
         It stays if it has no dedicated actors, or its primary cannot be drained in time.
         """
         actor = primary_name(name)
-        async with self._databases.lock_name(name):
-            entry = self._databases.find_active(name)
-            if entry is None or entry.primary_host:
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
+            if entry is None or entry.primary_host_actor:
                 return False
             node = (await self._cluster.actor_process_state(actor)).node
             async with self._host_pool.reserve_slot(actor, entry.region, node) as host:
                 if not await self._drain_primary(entry):
                     return False
-                await self._databases.commit_entry(entry.with_hosts({actor: host}))
+                await self._databases.commit_entry(entry.with_host_actor_assignments({actor: host}))
             await self._reconciler.reconcile(name)
             return True
 
@@ -105,38 +109,40 @@ class DatabaseMover:
         """
         for name in dict.fromkeys(map(database_of_actor, stuck)):
             with contextlib.suppress(DatabaseNotFound):
-                await self._pin_to_dedicated(name, stuck)
+                await self._pin_database_to_dedicated_actors(name, stuck)
         slots = asyncio.Semaphore(_MAX_CONCURRENT_EVACUATIONS)
 
         async def evacuate(actor: str) -> None:
             async with slots:
                 with contextlib.suppress(Error):
-                    await self.evacuate_guest(actor, host, host.node)
+                    await self.move_actor_to_another_host(actor, host, host.node)
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_HOST_EVACUATION_TIMEOUT_SECONDS):
-                if await self._host_pool.has_alternative_host(host):
-                    await asyncio.gather(*map(evacuate, self._databases.awake_databases.guests(host.name)))
+                if await self._host_pool.has_room_on_another_host(host):
+                    await asyncio.gather(
+                        *map(evacuate, self._databases.awake_databases.actors_assigned_to_host(host.name))
+                    )
         await host.replace_host()
 
-    async def _pin_to_dedicated(self, name: str, stuck: tuple[str, ...]) -> None:
-        async with self._databases.lock_name(name):
+    async def _pin_database_to_dedicated_actors(self, name: str, stuck: tuple[str, ...]) -> None:
+        async with self._databases.lock_database_name(name):
             entry = await self._databases.get(name)
-            if entry.primary_host and primary_name(name) not in stuck:
+            if entry.primary_host_actor and primary_name(name) not in stuck:
                 with contextlib.suppress(Error):
                     await self._drain_primary_with_retries(entry, 0.0)
             pinned = msgspec.structs.replace(entry, placement=PlacementMode.DEDICATED.value)
-            await self._databases.commit_entry(pinned.with_hosts({}))
+            await self._databases.commit_entry(pinned.with_host_actor_assignments({}))
             with contextlib.suppress(Error):  # it goes on in the background
                 await self._reconciler.reconcile(name)
 
     async def relocate_dedicated_actor(self, actor: str, source: str, node: str = "") -> None:
         """Move a dedicated actor off the node `source`, and wait until it is up. A primary prefers `node`."""
         name = database_of_actor(actor)
-        async with self._databases.lock_name(name):
-            entry = self._databases.find_active(name)
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
             if (
-                entry is None or entry.hosts_of_expected_actors.get(actor) != ""
+                entry is None or entry.host_actor_by_primary_or_replica.get(actor) != ""
             ):  # the actor should not run at all
                 self._reconciler.mark_actors_possibly_running(name, (actor,))
                 await self._reconciler.reconcile(name)
@@ -154,12 +160,12 @@ class DatabaseMover:
         That node has a host actor with a free slot. One is started if necessary.
         """
         async with (
-            self._databases.lock_name(database_of_actor(actor)),
+            self._databases.lock_database_name(database_of_actor(actor)),
             self._host_pool.reserve_slot(actor, source.region) as host,
         ):
             return self._host_pool[host].node
 
-    async def evacuate_guest(
+    async def move_actor_to_another_host(
         self, actor: str, source: HostSupervisor, node: str, seconds: float = 0.0
     ) -> None:
         """Move a primary or replica from a host actor that will stop to another one, preferably on `node`.
@@ -167,14 +173,16 @@ class DatabaseMover:
         A primary gets about `seconds` to finish its queries and transactions.
         """
         name = database_of_actor(actor)
-        async with self._databases.lock_name(name):
-            entry = self._databases.find_active(name)
+        async with self._databases.lock_database_name(name):
+            entry = self._databases.find_active_database(name)
             if entry is None or entry.hosts_by_actor.get(actor) != source.name:
                 return
             async with self._host_pool.reserve_slot(actor, source.region, node) as host:
                 if actor == primary_name(name):
                     await self._drain_primary_with_retries(entry, seconds)
-                await self._databases.commit_entry(entry.with_hosts(entry.hosts_by_actor | {actor: host}))
+                await self._databases.commit_entry(
+                    entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
+                )
             await self._reconciler.reconcile(name)
 
     async def _drain_primary_with_retries(self, entry: DatabaseEntry, seconds: float) -> None:
@@ -199,8 +207,8 @@ class DatabaseMover:
             )
 
     async def _drain_primary(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
-        seconds = PRIMARY_DRAIN_SECONDS + limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+        seconds = PRIMARY_DRAIN_TIMEOUT_SECONDS + limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         primary = self._cluster.actor_proxy(
-            Primary, primary_name(entry.name), host=entry.primary_host, seconds=seconds
+            Primary, primary_name(entry.name), host=entry.primary_host_actor, seconds=seconds
         )
-        return await primary.drain(PRIMARY_DRAIN_SECONDS, force)
+        return await primary.drain(PRIMARY_DRAIN_TIMEOUT_SECONDS, force)

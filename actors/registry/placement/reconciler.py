@@ -13,7 +13,11 @@ import msgspec
 from raylite.actors.platform import machine
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.catalogue.awake import guest_config, primary_config, region_of_replica
+from raylite.actors.registry.catalogue.awake import (
+    primary_config,
+    primary_or_replica_config,
+    region_of_replica,
+)
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
@@ -78,12 +82,12 @@ class DatabaseActorReconciler:
             bootstrapper,
             rebuilding,
         )
-        self._route_publisher, self._config, self._spawn = route_publisher, config, spawn
+        self._route_publisher, self._config, self._spawn_task = route_publisher, config, spawn
         self._tracked_actors_by_database: dict[str, list[TrackedDatabaseActor]] = {}
         self._needs_reconcile_by_database: dict[str, bool] = {}
         self._error_message_by_database: dict[str, str] = {}
-        self._reconcile_semaphore = asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS)
-        self._start_queue = ActorStartQueue(cluster, self.schedule_reconcile, spawn)
+        self._reconcile_semaphore = asyncio.Semaphore(limits.MAX_DATABASES_RECONCILED_AT_ONCE)
+        self._dedicated_actor_start_queue = ActorStartQueue(cluster, self.schedule_reconcile, spawn)
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -105,15 +109,15 @@ class DatabaseActorReconciler:
         for name, entry in self._awake_databases.entries_by_name.items():
             self._tracked_actors_by_database[name] = [
                 TrackedDatabaseActor(actor, host, entry.database_id, bool(host) or actor in running)
-                for actor, host in entry.hosts_of_expected_actors.items()
+                for actor, host in entry.host_actor_by_primary_or_replica.items()
             ]
-            if not entry.primary_host or _regions_missing_static_replica(entry):
+            if not entry.primary_host_actor or _regions_missing_always_on_replica(entry):
                 self.schedule_reconcile(name)
         for actor in running:
             self.mark_actors_possibly_running(database_of_actor(actor), (actor,))
             self.schedule_reconcile(database_of_actor(actor))
 
-    def tracked_primary(self, name: str) -> TrackedDatabaseActor | None:
+    def find_tracked_primary_actor(self, name: str) -> TrackedDatabaseActor | None:
         """Return the reconciler's record of a database's primary, or None.
 
         Each move or restart creates a new object.
@@ -138,18 +142,21 @@ class DatabaseActorReconciler:
             for instance in instances
         )
 
-    def has_host_received_full_guest_list(self, entry: DatabaseEntry) -> bool:
+    def has_host_applied_full_assignments(self, entry: DatabaseEntry) -> bool:
         """Return whether the host actor of a database's primary has applied this registry's full assignments.
 
         Until then, that list of primaries and replicas to run may still restart the primary. The result is
         True for a database with dedicated actors.
         """
-        return not entry.primary_host or self._host_pool[entry.primary_host].has_received_full_guest_list
+        return (
+            not entry.primary_host_actor
+            or self._host_pool[entry.primary_host_actor].has_applied_full_assignments
+        )
 
     def schedule_reconcile(self, name: str) -> None:
         """Reconcile a database in the background, and retry until that succeeds."""
         if name not in self._needs_reconcile_by_database:
-            self._spawn(self._reconcile_with_retries(name))
+            self._spawn_task(self._reconcile_with_retries(name))
         self._needs_reconcile_by_database[name] = True
 
     async def _reconcile_with_retries(self, name: str) -> None:
@@ -157,7 +164,7 @@ class DatabaseActorReconciler:
         while self._needs_reconcile_by_database[name]:
             self._needs_reconcile_by_database[name] = False
             try:
-                async with self._reconcile_semaphore, self._databases.lock_name(name):
+                async with self._reconcile_semaphore, self._databases.lock_database_name(name):
                     await self.reconcile(name)
             except Error as error:
                 self._error_message_by_database[name], self._needs_reconcile_by_database[name] = (
@@ -213,9 +220,9 @@ class DatabaseActorReconciler:
     async def ensure_log_bootstrapped(self, entry: DatabaseEntry) -> DatabaseEntry:
         """Give a database followers and a log, unless it has them. Return its current entry."""
         if entry.members is None:
-            await self._database_rebuilder.archive_recovered_log_start(entry)
+            await self._database_rebuilder.upload_recovery_epoch_start(entry)
             entry = await self._databases.commit_entry(
-                entry, await self._log_bootstrapper.choose_and_join_followers(entry)
+                entry, await self._log_bootstrapper.create_initial_membership(entry)
             )
         if entry.state in (DatabaseState.CREATING, DatabaseState.RECOVERING):
             await self._log_bootstrapper.bootstrap_if_needed(entry)
@@ -239,7 +246,7 @@ class DatabaseActorReconciler:
             await self._node_surveyor.regions(cached=True),
         )
         entry, actor = (
-            with_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE),
+            entry_with_added_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE),
             primary_name(entry.name),
         )
         if await self._should_wake_in_dedicated_actors(entry, len(nodes), briefly=briefly):
@@ -247,7 +254,7 @@ class DatabaseActorReconciler:
                 yield entry
         else:
             async with self._host_pool.reserve_slot(actor, entry.region) as host:
-                yield entry.with_hosts({actor: host})
+                yield entry.with_host_actor_assignments({actor: host})
 
     async def _should_wake_in_dedicated_actors(
         self, entry: DatabaseEntry, nodes: int, *, briefly: bool
@@ -266,7 +273,7 @@ class DatabaseActorReconciler:
             return False
         return (
             await self._databases.catalogue.count() <= slots
-            and self._awake_databases.occupied_slot_count("") < slots
+            and self._awake_databases.used_and_reserved_slot_count("") < slots
         )
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
@@ -294,11 +301,13 @@ class DatabaseActorReconciler:
             self.schedule_reconcile(name)
             raise
 
-    async def open_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
+    async def start_hosted_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
         """Start a database's replica in a host actor of `region`, and return the updated catalogue entry."""
         actor = replica_name(entry.name, region)
         async with self._host_pool.reserve_slot(actor, region) as host:
-            entry = await self._databases.commit_entry(entry.with_hosts(entry.hosts_by_actor | {actor: host}))
+            entry = await self._databases.commit_entry(
+                entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
+            )
         try:
             await self._start_actor(entry, actor)
         finally:
@@ -307,10 +316,10 @@ class DatabaseActorReconciler:
 
     async def _reconcile_replicas(self, entry: DatabaseEntry) -> None:
         await self._stop_unwanted_actors(entry.name)
-        for actor in entry.hosts_of_expected_actors:
+        for actor in entry.host_actor_by_primary_or_replica:
             await self._start_actor(entry, actor)
-        for region in _regions_missing_static_replica(entry):
-            entry = await self.open_replica(entry, region)
+        for region in _regions_missing_always_on_replica(entry):
+            entry = await self.start_hosted_replica(entry, region)
 
     async def _start_actor(self, entry: DatabaseEntry, actor: str) -> None:
         host, instances = (
@@ -323,7 +332,9 @@ class DatabaseActorReconciler:
         if instance.is_started:
             return
         if host:
-            await self._host_pool[host].send_assignments(start=(guest_config(entry, actor),))
+            await self._host_pool[host].send_actor_assignments(
+                start=(primary_or_replica_config(entry, actor),)
+            )
         elif not await self._start_dedicated_actor(entry, actor):
             return
         instance.is_started = True
@@ -337,7 +348,7 @@ class DatabaseActorReconciler:
             max(CONCURRENT_STARTS_PER_NODE, node.cpus)
             for node in await self._node_surveyor.nodes_eligible_for_actors(cached=True)
         )
-        if not self._start_queue.try_acquire_start_slot(actor, max_starts):
+        if not self._dedicated_actor_start_queue.try_acquire_start_slot(actor, max_starts):
             return False
         try:
             if actor == primary_name(entry.name):
@@ -345,9 +356,9 @@ class DatabaseActorReconciler:
             else:
                 await self._cluster.start_replica(entry, region_of_replica(actor))
         except BaseException:
-            self._start_queue.remove(actor)
+            self._dedicated_actor_start_queue.remove(actor)
             raise
-        self._start_queue.release_slot_when_up(actor)
+        self._dedicated_actor_start_queue.release_slot_when_up(actor)
         return True
 
     async def _stop_unwanted_actors(self, name: str, only: str = "") -> None:
@@ -356,7 +367,10 @@ class DatabaseActorReconciler:
             self._tracked_actors_by_database.get(name, []),
         )
         wanted = (
-            {(actor, host, entry.database_id) for actor, host in entry.hosts_of_expected_actors.items()}
+            {
+                (actor, host, entry.database_id)
+                for actor, host in entry.host_actor_by_primary_or_replica.items()
+            }
             if entry
             else set()
         )
@@ -367,7 +381,7 @@ class DatabaseActorReconciler:
             ):
                 has_successor = (
                     entry is not None
-                    and bool(entry.primary_host)
+                    and bool(entry.primary_host_actor)
                     and instance.database_id == entry.database_id
                 )
                 instance.database_id = ""
@@ -380,10 +394,10 @@ class DatabaseActorReconciler:
 
     async def _stop_actor(self, instance: TrackedDatabaseActor, *, gracefully: bool) -> None:
         if instance.host:
-            await self._host_pool[instance.host].send_assignments(stop=(instance.actor_name,))
-            self._host_pool.on_guest_closed(instance.actor_name, instance.host)
+            await self._host_pool[instance.host].send_actor_assignments(stop=(instance.actor_name,))
+            self._host_pool.on_hosted_actor_closed(instance.actor_name, instance.host)
             return
-        self._start_queue.remove(instance.actor_name)
+        self._dedicated_actor_start_queue.remove(instance.actor_name)
         if gracefully:  # it releases its lease, so that its successor need not wait
             with contextlib.suppress(Error):
                 await self._cluster.actor_proxy(
@@ -392,7 +406,7 @@ class DatabaseActorReconciler:
         await self._cluster.kill_actor(instance.actor_name)
 
 
-def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
+def entry_with_added_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
     """Return a database's entry with a replica added in each of `regions` that its replication setting asks for.
 
     A region whose nodes are down keeps its replica.
@@ -400,10 +414,12 @@ def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> Databa
     replicas = ReplicationSetting.parse(entry.replication).wanted_replica_regions(
         {*regions, *entry.replica_regions}
     )
-    return msgspec.structs.replace(entry, replica_regions=replicas).with_hosts(entry.hosts_by_actor)
+    return msgspec.structs.replace(entry, replica_regions=replicas).with_host_actor_assignments(
+        entry.hosts_by_actor
+    )
 
 
-def has_static_replicas(entry: DatabaseEntry) -> bool:
+def has_always_on_replicas(entry: DatabaseEntry) -> bool:
     """Return whether a database's replicas always run while it is awake, instead of starting on demand.
 
     Static replicas do so even in shared host actors.
@@ -411,5 +427,5 @@ def has_static_replicas(entry: DatabaseEntry) -> bool:
     return ReplicationSetting.parse(entry.replication).mode is ReplicationMode.STATIC
 
 
-def _regions_missing_static_replica(entry: DatabaseEntry) -> tuple[str, ...]:
-    return entry.on_demand_regions if has_static_replicas(entry) else ()
+def _regions_missing_always_on_replica(entry: DatabaseEntry) -> tuple[str, ...]:
+    return entry.on_demand_regions if has_always_on_replicas(entry) else ()

@@ -112,7 +112,7 @@ class RoutePublisher:
                 await self.publish()
             return
         with contextlib.suppress(Error):
-            if failure := await self._failure_detector.watch_actor(
+            if failure := await self._failure_detector.wait_for_failure_or_recovery(
                 ROUTING_ACTOR_NAME, self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).pid
             ):
                 await self._cluster.replace_routing_actor()

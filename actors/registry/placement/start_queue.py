@@ -32,7 +32,7 @@ class ActorStartQueue:
     """
 
     def __init__(self, cluster: Cluster, retry: Callable[[str], None], spawn: SpawnTask) -> None:
-        self._cluster, self._on_start_slot_available, self._spawn = cluster, retry, spawn
+        self._cluster, self._on_start_slot_available, self._spawn_task = cluster, retry, spawn
         self._max_concurrent_starts = 1
         self._waiting_actors: dict[str, None] = {}
         self._starting_actors: dict[str, object] = {}
@@ -61,7 +61,7 @@ class ActorStartQueue:
             if self._starting_actors.get(actor) is turn:
                 self.remove(actor)
 
-        self._spawn(wait())
+        self._spawn_task(wait())
 
     def remove(self, actor: str) -> None:
         """Remove a waiting or starting actor from the queue, so that the next actor can start."""

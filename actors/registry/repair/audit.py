@@ -25,7 +25,7 @@ That interval is also the pause between two passes over all databases.
 
 SendCheckLogsRequest = Callable[[str, m.CheckLogs], Awaitable[object]]
 """Sends a `CheckLogs` request to the named follower and returns the response, or raises an `Error`."""
-RepairDatabase = Callable[[DatabaseEntry, str], Awaitable[object]]
+RepairDatabaseCallback = Callable[[DatabaseEntry, str], Awaitable[object]]
 """Wakes a database, so that its primary restores a follower's log or replaces the named follower."""
 
 
@@ -57,7 +57,7 @@ async def find_missing_logs(
     return dict(zip(expected, answers, strict=True))
 
 
-def followers_of(members: Members | None) -> list[str]:
+def member_follower_names(members: Members | None) -> list[str]:
     """Return the names of the followers that are currently members of a database."""
     return [one.follower for one in members.current] if members else []
 
@@ -76,7 +76,7 @@ class FollowerLogAudit:
         clock: Returns the time in seconds.
 
     Attributes:
-        uncompacted_database_ids: The ids of databases of which a follower still has entries that the others have
+        database_ids_needing_compaction: The ids of databases of which a follower still has entries that the others have
             compacted.
         first_scan_done: Set once `follower_sets_holding_logs` covers every database.
     """
@@ -86,7 +86,7 @@ class FollowerLogAudit:
         page: Callable[[str, int], Awaitable[Sequence[DatabaseEntry]]],
         present: Callable[[], Awaitable[set[str]]],
         ask: SendCheckLogsRequest,
-        repair: RepairDatabase,
+        repair: RepairDatabaseCallback,
         max_repairs: Callable[[], Awaitable[int]],
         clock: Callable[[], float] = boottime,
     ) -> None:
@@ -97,12 +97,12 @@ class FollowerLogAudit:
             self._repair_database,
         ) = page, present, ask, repair
         self._get_max_concurrent_repairs, self._clock = max_repairs, clock
-        self._page_cursor = ""
+        self._last_audited_database_name = ""
         self._silent_since_by_follower: dict[str, float] = {}
         self._last_repair_time_by_database: dict[str, float] = {}
         self._follower_sets_seen_this_pass: set[frozenset[str]] = set()
         self._follower_sets_seen_last_pass: set[frozenset[str]] = set()
-        self.uncompacted_database_ids: set[str] = set()
+        self.database_ids_needing_compaction: set[str] = set()
         self.first_scan_done = asyncio.Event()
 
     @property
@@ -116,7 +116,7 @@ class FollowerLogAudit:
     def record_database_follower_set(self, members: Members | None) -> None:
         """Record which followers hold a database's log, because the audit may not have reached that database yet."""
         if members is not None:
-            self._follower_sets_seen_this_pass.add(frozenset(followers_of(members)))
+            self._follower_sets_seen_this_pass.add(frozenset(member_follower_names(members)))
 
     def forget_followers(self, followers: Collection[str]) -> None:
         """Discard the audit results that name any of these followers, which are no longer members of any database."""
@@ -133,7 +133,7 @@ class FollowerLogAudit:
         while True:
             await asyncio.sleep(
                 limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS
-                / (_PAGES_PER_AUDIT_INTERVAL if self._page_cursor else 1)
+                / (_PAGES_PER_AUDIT_INTERVAL if self._last_audited_database_name else 1)
             )
             with contextlib.suppress(Error):
                 while not await self.audit_next_page():
@@ -155,17 +155,17 @@ class FollowerLogAudit:
                 continue
             found = await find_missing_logs(ask, entries)
             silent.update(one for one, lost in found.items() if lost is None)
-            self._record_log_holders(entries, found)
+            self._record_followers_holding_logs(entries, found)
             if len(entries) < DATABASES_PER_AUDIT_PAGE:
                 self.first_scan_done.set()
             else:
                 after = entries[-1].name
 
-    def _record_log_holders(
+    def _record_followers_holding_logs(
         self, entries: Sequence[DatabaseEntry], found: Mapping[str, set[str] | None]
     ) -> None:
         for entry in entries:
-            if members := followers_of(entry.members):
+            if members := member_follower_names(entry.members):
                 held = (one for one in members if entry.database_id not in (found[one] or ()))
                 self._follower_sets_seen_this_pass.add(frozenset(held))
 
@@ -174,9 +174,9 @@ class FollowerLogAudit:
 
         Return False if time ran out before all repairs had started.
         """
-        entries = await self._fetch_catalogue_page(self._page_cursor, DATABASES_PER_AUDIT_PAGE)
+        entries = await self._fetch_catalogue_page(self._last_audited_database_name, DATABASES_PER_AUDIT_PAGE)
         found, now = await find_missing_logs(self._send_check_logs_request, entries), self._clock()
-        self._record_log_holders(entries, found)
+        self._record_followers_holding_logs(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
         silent = dict.fromkeys(found, now) | self._silent_since_by_follower
         self._silent_since_by_follower = {
@@ -195,11 +195,11 @@ class FollowerLogAudit:
 
         to_repair: list[tuple[DatabaseEntry, list[str]]] = []
         for entry in entries:
-            members = followers_of(entry.members)
+            members = member_follower_names(entry.members)
             empty = [one for one in members if entry.database_id in (found[one] or ())]
             replaceable = [one for one in members if one in gone and present - gone - set(members)]
             if entry.is_hibernating and (
-                empty or replaceable or entry.database_id in self.uncompacted_database_ids
+                empty or replaceable or entry.database_id in self.database_ids_needing_compaction
             ):
                 to_repair.append((entry, [*replaceable, *empty]))
 
@@ -207,7 +207,7 @@ class FollowerLogAudit:
             async with slots:
                 if self._clock() >= until:
                     return False
-                self.uncompacted_database_ids.discard(entry.database_id)
+                self.database_ids_needing_compaction.discard(entry.database_id)
                 self._last_repair_time_by_database[entry.database_id] = self._clock()
                 with contextlib.suppress(Error):  # the next pass tries again
                     await self._repair_database(entry, next((one for one in lost if one in gone), ""))
@@ -220,8 +220,10 @@ class FollowerLogAudit:
         to_repair.sort(key=lambda one: (-len(one[1]), self._last_repair_time_by_database[one[0].database_id]))
         if not all(await asyncio.gather(*(repair(*one) for one in to_repair))):
             return False
-        self._page_cursor = entries[-1].name if len(entries) == DATABASES_PER_AUDIT_PAGE else ""
-        if not self._page_cursor:
+        self._last_audited_database_name = (
+            entries[-1].name if len(entries) == DATABASES_PER_AUDIT_PAGE else ""
+        )
+        if not self._last_audited_database_name:
             self._follower_sets_seen_last_pass, self._follower_sets_seen_this_pass = (
                 self._follower_sets_seen_this_pass,
                 set(),

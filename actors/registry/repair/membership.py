@@ -13,7 +13,7 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
-from raylite.actors.registry.repair.audit import followers_of
+from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -36,8 +36,8 @@ class MembershipRepair:
         hibernation: Hibernator,
         spawn: SpawnTask,
     ) -> None:
-        self._databases, self._cluster, self._log_bootstrapper = databases, cluster, bootstrapper
-        self._database_waker, self._hibernator, self._spawn = waking, hibernation, spawn
+        self._database_entry_store, self._cluster, self._log_bootstrapper = databases, cluster, bootstrapper
+        self._database_waker, self._hibernator, self._spawn_task = waking, hibernation, spawn
         self._bootstrapping_database_ids: set[str] = set()
 
     async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
@@ -45,19 +45,21 @@ class MembershipRepair:
 
         Raises an `Error` if the primary does not respond.
         """
-        recorded = followers_of(entry.members)
+        recorded = member_follower_names(entry.members)
         if entry.is_hibernating or (
-            entry.primary_host and follower in recorded
+            entry.primary_host_actor and follower in recorded
         ):  # followers ask about every idle guest
             return bool(recorded) and follower not in recorded
         actor = primary_name(entry.name)
         primary = self._cluster.actor_proxy(
-            Primary, actor, host=entry.primary_host, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+            Primary, actor, host=entry.primary_host_actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         )
-        members = await primary.current_members() if entry.primary_host else (await primary.status()).members
+        members = (
+            await primary.current_members() if entry.primary_host_actor else (await primary.status()).members
+        )
         return bool(members) and follower not in members
 
-    def repeat_log_bootstrap(self, entry: DatabaseEntry) -> None:
+    def recreate_missing_follower_logs(self, entry: DatabaseEntry) -> None:
         """Create a hosted database's log on its followers again, because a follower without it cannot vote.
 
         This runs for a few databases at a time, so that a flood of failure reports causes little work.
@@ -67,7 +69,7 @@ class MembershipRepair:
             and len(self._bootstrapping_database_ids) < _MAX_CONCURRENT_LOG_BOOTSTRAPS
         ):
             self._bootstrapping_database_ids.add(entry.database_id)
-            self._spawn(self._bootstrap_log(entry))
+            self._spawn_task(self._bootstrap_log(entry))
 
     async def _bootstrap_log(self, entry: DatabaseEntry) -> None:
         with contextlib.suppress(Error):
@@ -86,7 +88,7 @@ class MembershipRepair:
             await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 4)
             is_late, current = (
                 boottime() >= until,
-                self._databases.awake_databases.find_by_id(entry.database_id),
+                self._database_entry_store.awake_databases.find_by_id(entry.database_id),
             )
             if current is None:
                 return
@@ -94,9 +96,11 @@ class MembershipRepair:
                 if gone and not is_late:
                     seconds = limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
                     primary = self._cluster.actor_proxy(
-                        Primary, primary_name(current.name), host=current.primary_host, seconds=seconds
+                        Primary, primary_name(current.name), host=current.primary_host_actor, seconds=seconds
                     )
                     await primary.replace_follower(gone)
                     gone = ""
-                if await self._hibernator.hibernate(current, limits.MIN_AWAKE_SECONDS, compacts=True):
+                if await self._hibernator.hibernate(
+                    current, limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS, compacts=True
+                ):
                     return

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeVar
 from raylite.actors.follower.follower import Follower
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.progress import LOOP_STALL_SECONDS, EventLoopHealth
+from raylite.actors.platform.progress import LOOP_STALL_THRESHOLD_SECONDS, EventLoopHealth
 from raylite.actors.ports.cluster import ActorProcessState, Cluster
 from raylite.policies import limits
 from raylite.policies.errors import Error
@@ -33,7 +33,7 @@ Unlike elapsed time, CPU time does not depend on the machine's load.
 _LIVENESS_CHECK_PAUSE_SECONDS: Final = 0.5
 """Pause before the first check of an unresponsive actor. Later pauses grow, because checks add to the load."""
 _MAX_LIVENESS_CHECK_PAUSE_SECONDS: Final = 5.0
-_PROBE_TIMEOUT_SECONDS: Final = 2 * LOOP_STALL_SECONDS
+_PROCESS_PROBE_TIMEOUT_SECONDS: Final = 2 * LOOP_STALL_THRESHOLD_SECONDS
 """Time that the followers on an unresponsive actor's node have to report the progress of that actor's process."""
 _OTHER_NODE_PROBE_TIMEOUT_SECONDS: Final = 1.0
 """Timeout of a probe of a follower on another node than the unresponsive actor's.
@@ -74,11 +74,13 @@ class FailureDetector:
         sites: Callable[[], Sequence[FollowerLocation]],
         limit_seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS,
     ) -> None:
-        self._cluster, self._get_follower_sites, self._hang_limit_seconds = cluster, sites, limit_seconds
+        self._cluster, self._get_follower_locations, self._hang_limit_seconds = cluster, sites, limit_seconds
         self._last_replacement_by_actor: dict[str, tuple[int, float]] = {}
         """The backoff of each actor, and the time of its last replacement."""
 
-    async def watch_actor(self, actor: str, works: Callable[[], Awaitable[object]]) -> ActorFailure | None:
+    async def wait_for_failure_or_recovery(
+        self, actor: str, works: Callable[[], Awaitable[object]]
+    ) -> ActorFailure | None:
         """Return how the actor has failed, or None as soon as `works` returns a true value.
 
         `works` is called repeatedly. An `Error` from it counts as false.
@@ -149,7 +151,7 @@ class FailureDetector:
 
         Return the progress, or None, and whether the node is lost: it does not respond, but another node does.
         """
-        sites = self._get_follower_sites()
+        sites = self._get_follower_locations()
         local = [site.follower for site in sites if site.node == process.node]
         if not local:
             return None, False
@@ -158,7 +160,7 @@ class FailureDetector:
         others = [*{site.node: site.follower for site in sites if site.node != process.node}.values()]
 
         async def observe(name: str) -> EventLoopHealth:
-            follower = self._cluster.actor_proxy(Follower, name, seconds=_PROBE_TIMEOUT_SECONDS)
+            follower = self._cluster.actor_proxy(Follower, name, seconds=_PROCESS_PROBE_TIMEOUT_SECONDS)
             if process.is_starting:
                 await follower.up()
                 return EventLoopHealth(is_stalled=False)

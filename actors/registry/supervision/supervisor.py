@@ -25,15 +25,15 @@ from raylite.policies.status import PRIMARY_BLOCKED_STATE
 from raylite.policies.system import REGISTRY_ACTOR_NAME, PrimaryConfig, primary_name, replica_name
 
 GetPrimaryConfig = Callable[[DatabaseEntry], PrimaryConfig]
-InspectDatabaseLog = Callable[[str, Member], Awaitable[object]]
+FetchDatabaseLogStatus = Callable[[str, Member], Awaitable[object]]
 """Returns the state of a member's log, given the database's id."""
-InspectMemberLog = Callable[[Member], Awaitable[object]]
+FetchMemberLogStatus = Callable[[Member], Awaitable[object]]
 """Returns the state of a member's log, or raises an `Error`."""
 LockDatabaseEntry = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
-"""Locks a database and yields its current entry. See `DatabaseEntryStore.lock_entry`."""
+"""Locks a database and yields its current entry. See `DatabaseEntryStore.lock_and_get_current_entry`."""
 BootstrapDatabaseLog = Callable[[DatabaseEntry], Awaitable[None]]
 """Creates a database's log on its members. Safe to repeat."""
-StartActor = Callable[[str, bool], Awaitable[None]]
+StartReplacementActor = Callable[[str, bool], Awaitable[None]]
 
 FOLLOWER_PROBE_TIMEOUT_SECONDS = 2.0
 """Time that a follower has to answer a probe. It does not depend on the length of a lease."""
@@ -54,7 +54,7 @@ class ActorSupervisor:
         self,
         cluster: Cluster,
         config_of: GetPrimaryConfig,
-        inspect: InspectDatabaseLog,
+        inspect: FetchDatabaseLogStatus,
         detector: FailureDetector,
         locked_entry: LockDatabaseEntry,
         found: BootstrapDatabaseLog,
@@ -65,7 +65,12 @@ class ActorSupervisor:
             config_of,
             config.lease_seconds,
         )
-        self._inspect_log, self._failure_detector, self._lock_database_entry, self._bootstrap_log = (
+        (
+            self._fetch_follower_log_status,
+            self._failure_detector,
+            self._lock_database_entry,
+            self._bootstrap_log,
+        ) = (
             inspect,
             detector,
             locked_entry,
@@ -97,7 +102,7 @@ class ActorSupervisor:
         return await self._replace_if_failed(
             entry,
             actor,
-            lambda: self._failure_detector.watch_actor(
+            lambda: self._failure_detector.wait_for_failure_or_recovery(
                 actor, self._cluster.actor_proxy(ActorService, actor).status
             ),
             lambda avoid, strictly: self._cluster.start_replica(entry, region, avoid, strictly=strictly),
@@ -108,7 +113,7 @@ class ActorSupervisor:
         entry: DatabaseEntry,
         actor: str,
         diagnose: Callable[[], Awaitable[ActorFailure | None]],
-        start: StartActor,
+        start: StartReplacementActor,
     ) -> bool:
         if actor in self._actors_being_diagnosed:
             return False
@@ -118,7 +123,7 @@ class ActorSupervisor:
                 return False
             async with self._lock_database_entry(entry) as found:
                 # Meanwhile the database may have hibernated or moved, or a move may have restarted the actor.
-                if found.hosts_of_expected_actors.get(actor) != "" or found.is_hibernating:
+                if found.host_actor_by_primary_or_replica.get(actor) != "" or found.is_hibernating:
                     return False
                 if (await self._cluster.actor_process_state(actor)).pid != failure.process_state.pid:
                     return False
@@ -135,8 +140,10 @@ class ActorSupervisor:
         actor, state = primary_name(entry.name), ""
 
         async def has_no_lease() -> bool:
-            return await has_lease_expired(
-                members, lambda one: self._inspect_log(entry.database_id, one), FOLLOWER_PROBE_TIMEOUT_SECONDS
+            return await has_primary_lease_expired(
+                members,
+                lambda one: self._fetch_follower_log_status(entry.database_id, one),
+                FOLLOWER_PROBE_TIMEOUT_SECONDS,
             )
 
         async def has_opened() -> bool:
@@ -150,7 +157,7 @@ class ActorSupervisor:
             await self._bootstrap_log(entry)
         if not await has_no_lease():
             return None
-        failure = await self._failure_detector.watch_actor(actor, has_opened)
+        failure = await self._failure_detector.wait_for_failure_or_recovery(actor, has_opened)
         if state == _STATE_OVER or (state == _STATE_OPEN and len(await self._cluster.nodes()) > 1):
             # If a primary that responds gets no lease, it has stopped serving or its node cannot reach the followers.
             failure = ActorFailure(RestartCause.HUNG, await self._cluster.actor_process_state(actor))
@@ -164,16 +171,18 @@ async def detect_registry_failure(
     detector: FailureDetector,
     responds: Callable[[], Awaitable[object]],
     members: Members,
-    inspect: InspectMemberLog,
+    inspect: FetchMemberLogStatus,
 ) -> ActorFailure | None:
     """Return the registry's failure if its process hangs or is cut off and certainly has no lease, or else None."""
-    failure = await detector.watch_actor(REGISTRY_ACTOR_NAME, responds)
+    failure = await detector.wait_for_failure_or_recovery(REGISTRY_ACTOR_NAME, responds)
     if failure is None or failure.cause is RestartCause.CRASH:  # its next caller starts it
         return None
-    return failure if await has_lease_expired(members, inspect, FOLLOWER_PROBE_TIMEOUT_SECONDS) else None
+    return (
+        failure if await has_primary_lease_expired(members, inspect, FOLLOWER_PROBE_TIMEOUT_SECONDS) else None
+    )
 
 
-async def has_lease_expired(members: Members, inspect: InspectMemberLog, seconds: float) -> bool:
+async def has_primary_lease_expired(members: Members, inspect: FetchMemberLogStatus, seconds: float) -> bool:
     """Return whether the primary's lease has certainly expired, because no quorum of followers grants it.
 
     An unresponsive follower is assumed to still grant the lease.
@@ -182,7 +191,7 @@ async def has_lease_expired(members: Members, inspect: InspectMemberLog, seconds
 
     async def ask(member: Member) -> None:
         with contextlib.suppress(Error):
-            if _grants_no_lease(await inspect(member)):
+            if _follower_grants_no_lease(await inspect(member)):
                 free.append(member)
             if not has_quorum_without(members, free):
                 for task in tasks:
@@ -194,6 +203,6 @@ async def has_lease_expired(members: Members, inspect: InspectMemberLog, seconds
     return not has_quorum_without(members, free)
 
 
-def _grants_no_lease(answer: object) -> bool:
+def _follower_grants_no_lease(answer: object) -> bool:
     """Return whether the follower's lease has expired, or the follower lacks the database."""
     return isinstance(answer, m.NoSuchLog) or (isinstance(answer, m.LogStatus) and answer.lease_seconds <= 0)

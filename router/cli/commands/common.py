@@ -27,13 +27,13 @@ UNKNOWN_REGION_HELP: Final = (
 )
 
 database_argument = argument("name", "The name of the database.")
-pattern_argument = argument(
+database_pattern_argument = argument(
     "pattern",
     "Show only the databases whose names match. `*` matches any characters, `?` one character, and `[a-c]` one of a "
     "set. Quote the pattern, so that the shell does not expand it.",
     default="",
 )
-data_option = click.option(
+data_dir_option = click.option(
     "--data",
     "data_dir",
     type=click.Path(path_type=Path),
@@ -42,7 +42,7 @@ data_option = click.option(
     help="The data directory.  [default: $RAYLITE_DATA, or ~/.raylite]",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
-region_option = click.option(
+client_region_option = click.option(
     "--region",
     default=None,
     metavar="REGION",
@@ -62,7 +62,7 @@ create_if_missing_option = click.option(
     show_default=True,
     help="Whether to create the database if it does not exist.",
 )
-regions_option = click.option(
+simulated_regions_option = click.option(
     "--regions",
     default="",
     metavar="REGIONS",
@@ -72,7 +72,7 @@ regions_option = click.option(
 simulate_wan_option = click.option(
     "--wan", is_flag=True, help="Add realistic network delays between the simulated regions."
 )
-recovered_retention_option = click.option(
+retention_after_recovery_option = click.option(
     "--retention",
     default=0.0,
     metavar="DAYS",
@@ -84,8 +84,8 @@ recovered_retention_option = click.option(
 @contextmanager
 def open_cli_session(data_dir: Path | None) -> Generator[CliSession]:
     """Connect to the running system of a data directory, and yield a `CliSession` for the `with` block."""
-    from raylite.router.cli.commands.suggestions import suggest_name_on_error
+    from raylite.router.cli.commands.suggestions import suggest_database_name_if_not_found
     from raylite.router.cli.session import CliSession
 
-    with CliSession.join_system(data_dir) as session, suggest_name_on_error():
+    with CliSession.connect_to_running_system(data_dir) as session, suggest_database_name_if_not_found():
         yield session

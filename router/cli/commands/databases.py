@@ -12,15 +12,15 @@ from raylite.policies.config import PLACEMENT_MODE_NAMES
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.router.cli.commands.common import (
     UNKNOWN_REGION_HELP,
-    data_option,
+    data_dir_option,
     database_argument,
+    database_pattern_argument,
     json_option,
     open_cli_session,
-    pattern_argument,
 )
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP, describe_primary_placement
+from raylite.router.cli.printing.wording import ACTOR_TABLE_COLUMN_HELP, describe_primary_placement
 
 DEFAULT_LIST_LIMIT: Final = 100
 """The number of databases that `raylite list` shows by default, without --json."""
@@ -62,7 +62,7 @@ DEFAULT_LIST_LIMIT: Final = 100
     show_default=True,
     help="Where the database runs. See `raylite placement`.",
 )
-@data_option
+@data_dir_option
 @json_option
 def create(
     name: str, location: str, replication: str, mode: str, data_dir: Path | None, as_json: bool
@@ -80,7 +80,7 @@ def create(
 @click.command(
     name="list",
     cls=Command,
-    definitions={
+    glossaries={
         "Columns": {
             "primary": "The region of the primary.",
             "replicas": "The regions that have a read replica. `*` marks a replica that starts at the first session "
@@ -96,7 +96,7 @@ def create(
         "raylite list --json | jq -r '.[].name'",
     ],
 )
-@pattern_argument
+@database_pattern_argument
 @click.option(
     "--limit",
     type=click.IntRange(1),
@@ -105,7 +105,7 @@ def create(
 )
 @click.option("--after", default="", metavar="NAME", help="Start after this name, to get the next page.")
 @click.option("--awake", is_flag=True, help="Leave out hibernating databases.")
-@data_option
+@data_dir_option
 @json_option
 def list_(
     pattern: str, limit: int | None, after: str, awake: bool, data_dir: Path | None, as_json: bool
@@ -120,7 +120,7 @@ def list_(
     is_filtered = bool(pattern or after or awake)
     shown = limit or (None if as_json else DEFAULT_LIST_LIMIT)
     with open_cli_session(data_dir) as session:
-        page = session.database_page(
+        page = session.list_databases(
             pattern, shown and shown + 1, after, awake=awake
         )  # the extra one shows that more follow
         entries = page.entries[:shown]
@@ -135,9 +135,9 @@ def list_(
         )
 
 
-@click.command(cls=Command, definitions={"Columns": ACTOR_COLUMN_HELP}, examples=["raylite info shop"])
+@click.command(cls=Command, glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP}, examples=["raylite info shop"])
 @database_argument
-@data_option
+@data_dir_option
 @json_option
 def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     """Show a database's regions, size and replication lag.
@@ -149,12 +149,12 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
 
     with open_cli_session(data_dir) as session:
         found = session.database_info(name)
-        reports.print_database_info(found, session.starting_replicas(found), as_json=as_json)
+        reports.print_database_info(found, session.replicas_not_yet_started(found), as_json=as_json)
 
 
 @click.command(
     cls=Command,
-    definitions={
+    glossaries={
         "Placements": {
             "auto": "Follow `raylite up --placement`. By default, the first few databases and the busiest ones are "
             "dedicated, and the others are shared.",
@@ -172,7 +172,7 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     required=False,
     metavar="[PLACEMENT]",
 )
-@data_option
+@data_dir_option
 @json_option
 def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool) -> None:
     """Show or choose where a database runs.
@@ -195,7 +195,7 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
 @click.command(cls=Command, examples=["raylite delete shop", "raylite delete shop --yes"])
 @database_argument
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@data_option
+@data_dir_option
 @json_option
 def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
     """Delete a database and all its data.
@@ -219,7 +219,7 @@ def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
     metavar="NEW",
     help="Bring the database back under this name. Required if another database now has the original name.",
 )
-@data_option
+@data_dir_option
 @json_option
 def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> None:
     """Bring back a deleted database from cold storage.

@@ -8,23 +8,23 @@ import click
 
 from raylite.router.cli.commands.common import (
     TIME_FORMAT_HELP,
+    client_region_option,
     create_if_missing_option,
-    data_option,
+    data_dir_option,
     database_argument,
     json_option,
     open_cli_session,
-    region_option,
     timeout_option,
 )
 from raylite.router.cli.commands.help import Command, argument
-from raylite.router.cli.files import INPUT_FILE
+from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.rendering import OUTPUT_MODES
 
 
 @click.command(
     cls=Command,
-    definitions={
+    glossaries={
         "Values of --session": {
             "first-unconstrained": "A read can go to any replica, so it can miss recent writes.",
             "first-primary": "The first query goes to the primary, so it sees every acknowledged write.",
@@ -50,7 +50,7 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
 @click.option(
     "--file",
     "path",
-    type=INPUT_FILE,
+    type=INPUT_FILE_PARAM_TYPE,
     help="A file of SQL to run, or - for standard input. The file is read as by `raylite import`.",
 )
 @click.option(
@@ -79,9 +79,9 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
     "--no-header", is_flag=True, help="Omit the column names in the modes table, list, csv and tsv."
 )
 @timeout_option
-@region_option
+@client_region_option
 @create_if_missing_option
-@data_option
+@data_dir_option
 @json_option
 def execute(
     name: str,
@@ -116,7 +116,7 @@ def execute(
         raise click.UsageError("--session and --at cannot be used together.")
     if as_json and (mode or no_header):
         raise click.UsageError("--json cannot be used together with --mode or --no-header.")
-    output.print_parsed_time(moment)
+    output.print_time_argument_as_utc(moment)
 
     from raylite.router.cli.execute.execution import ExecuteCommand
     from raylite.router.cli.execute.result_printer import ResultPrinter
@@ -130,7 +130,7 @@ def execute(
             return
         statements = read_sql(path) if path is not None else text or sql or ""
         if moment is not None:
-            execution.run_on_past_state(statements, moment)
+            execution.run_time_travel_query(statements, moment)
         elif constraint is not None:
             execution.run_in_session(statements, constraint)
         else:

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import click
 
 _CommandFunctionT = TypeVar("_CommandFunctionT", bound=Callable[..., Any])
-DefinitionListsByHeading = Mapping[str, Mapping[str, str]]
+HelpGlossariesByHeading = Mapping[str, Mapping[str, str]]
 
 
 class Argument(click.Argument):
@@ -35,7 +35,7 @@ class Command(click.Command):
 
     Args:
         examples: Shell lines, which are printed without wrapping. A line that starts with `#` is a comment.
-        definitions: Definition lists by heading, such as the meaning of each output column. A function is called
+        glossaries: Definition lists by heading, such as the meaning of each output column. A function is called
             only when the help is printed.
     """
 
@@ -43,12 +43,12 @@ class Command(click.Command):
         self,
         *args: Any,
         examples: Sequence[str],
-        definitions: DefinitionListsByHeading | Callable[[], DefinitionListsByHeading] | None = None,
+        glossaries: HelpGlossariesByHeading | Callable[[], HelpGlossariesByHeading] | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self.examples = examples
-        self.definitions = definitions or {}
+        self.glossaries = glossaries or {}
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the description, then the arguments."""
@@ -60,8 +60,8 @@ class Command(click.Command):
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the definition lists, then the examples."""
-        definitions = self.definitions() if callable(self.definitions) else self.definitions
-        for heading, terms in definitions.items():
+        glossaries = self.glossaries() if callable(self.glossaries) else self.glossaries
+        for heading, terms in glossaries.items():
             _write_definition_list(formatter, heading, terms)
         with formatter.section("Examples"):
             for line in self.examples:
@@ -83,25 +83,25 @@ class Group(Command, click.Group):
         self, *args: Any, sections: Mapping[str, Sequence[click.Command]] | None = None, **kwargs: Any
     ) -> None:
         super().__init__(*args, **kwargs)
-        self._sections: dict[str, list[str]] = {}
+        self._command_names_by_heading: dict[str, list[str]] = {}
         for heading, commands in (sections or {}).items():
-            self._sections[heading] = [str(command.name) for command in commands]
+            self._command_names_by_heading[heading] = [str(command.name) for command in commands]
             for command in commands:
                 self.add_command(command)
 
     @property
-    def sections(self) -> Mapping[str, Sequence[str]]:
+    def command_names_by_heading(self) -> Mapping[str, Sequence[str]]:
         """The names of the commands under each heading."""
-        return self._sections or {"Commands": list(self.commands)}
+        return self._command_names_by_heading or {"Commands": list(self.commands)}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of the commands in the order of the help."""
-        return [name for names in self.sections.values() for name in names]
+        return [name for names in self.command_names_by_heading.values() for name in names]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write one list for each section. The summaries of all sections start in the same column."""
         width = max(map(len, self.commands))
-        for heading, names in self.sections.items():
+        for heading, names in self.command_names_by_heading.items():
             rows = {name.ljust(width): self.commands[name].get_short_help_str(sys.maxsize) for name in names}
             _write_definition_list(formatter, heading, rows)
 

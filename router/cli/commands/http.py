@@ -12,7 +12,7 @@ from raylite.policies import limits
 from raylite.policies.tokens import Scope, Token
 from raylite.router.cli.commands.common import (
     UNKNOWN_REGION_HELP,
-    data_option,
+    data_dir_option,
     json_option,
     open_cli_session,
 )
@@ -88,7 +88,7 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     is_flag=True,
     help="Stop the gateway that listens on --port, after its in-flight requests finish.",
 )
-@data_option
+@data_dir_option
 @json_option
 def serve(
     host: str,
@@ -118,9 +118,11 @@ def serve(
     with open_cli_session(data_dir):
         if stop:
             ended = background.run(gateway.stop_gateways(port, every_node=every_node))
-            output.print_names("ended", ended, as_json=as_json)
+            output.print_list_with_heading("ended", ended, as_json=as_json)
             return
-        output.print_names("serving", start_gateways(listen, every_node=every_node), as_json=as_json)
+        output.print_list_with_heading(
+            "serving", start_gateways(listen, every_node=every_node), as_json=as_json
+        )
 
 
 def start_gateways(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
@@ -144,7 +146,7 @@ def token() -> None:
 
 
 @token.command(
-    definitions={
+    glossaries={
         "Scopes": {
             "read": "List, inspect and export databases, and run queries that do not write.",
             "write": "Everything in `read`, and run queries that write.",
@@ -175,7 +177,7 @@ def token() -> None:
     metavar="DAYS",
     help="The number of days until the token expires. 0 means that the token never expires.",
 )
-@data_option
+@data_dir_option
 @json_option
 def create(name: str, scope: str, database: str, days: float, data_dir: Path | None, as_json: bool) -> None:
     """Create an access token for the HTTP API and print it.
@@ -193,7 +195,7 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 
 
 @token.command(name="list", examples=["raylite token list"])
-@data_option
+@data_dir_option
 @json_option
 def list_(data_dir: Path | None, as_json: bool) -> None:
     """List the HTTP API's access tokens, without their secrets."""
@@ -202,7 +204,7 @@ def list_(data_dir: Path | None, as_json: bool) -> None:
 
     with open_cli_session(data_dir):
         found = background.run(tokens.all_tokens())
-        names = background.run(tokens.database_names(found))
+        names = background.run(tokens.token_database_names_by_id(found))
         output.print_table(
             [_token_details(one, names) for one in found], as_json=as_json, empty="There are no tokens."
         )
@@ -210,7 +212,7 @@ def list_(data_dir: Path | None, as_json: bool) -> None:
 
 @token.command(examples=["raylite token revoke app"])
 @argument("name", "The name of the token, as shown by `raylite token list`.")
-@data_option
+@data_dir_option
 @json_option
 def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
     """Revoke an access token for the HTTP API.

@@ -12,15 +12,15 @@ from click.core import ParameterSource
 from raylite.policies import limits
 from raylite.policies.config import PLACEMENT_MODE_NAMES, Config
 from raylite.router.cli.commands.common import (
-    data_option,
+    data_dir_option,
     json_option,
     open_cli_session,
-    regions_option,
     simulate_wan_option,
+    simulated_regions_option,
 )
 from raylite.router.cli.commands.help import Command
 from raylite.router.cli.commands.http import start_gateways
-from raylite.router.cli.files import INPUT_FILE
+from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE
 from raylite.router.cli.lifecycle.settings import parse_overrides
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.wording import count_with_noun
@@ -37,7 +37,7 @@ from raylite.router.cli.printing.wording import count_with_noun
         "RAY_ADDRESS=auto raylite up --cold s3://bucket/prefix",
     ],
 )
-@regions_option
+@simulated_regions_option
 @simulate_wan_option
 @click.option(
     "--cold",
@@ -83,7 +83,7 @@ from raylite.router.cli.printing.wording import count_with_noun
     metavar="PORT",
     help="Also start the D1-compatible HTTP API on 127.0.0.1:PORT. See `raylite serve`.",
 )
-@data_option
+@data_dir_option
 @json_option
 def up(
     regions: str,
@@ -136,7 +136,7 @@ def up(
     cls=Command,
     examples=["raylite down", "# On your own Ray cluster", "RAY_ADDRESS=auto raylite down && ray stop"],
 )
-@data_option
+@data_dir_option
 @json_option
 def down(data_dir: Path | None, as_json: bool) -> None:
     """Stop raylite and keep all data.
@@ -160,7 +160,7 @@ def down(data_dir: Path | None, as_json: bool) -> None:
 @click.option(
     "--file",
     "path",
-    type=INPUT_FILE,
+    type=INPUT_FILE_PARAM_TYPE,
     help="A file of SQL to load instead of the sample data, or - for standard input. "
     "The path may be a pipe or a symbolic link.",
 )

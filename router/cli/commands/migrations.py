@@ -9,21 +9,21 @@ import click
 
 from raylite.policies import limits
 from raylite.router.cli.commands.common import (
-    data_option,
+    data_dir_option,
     json_option,
     open_cli_session,
 )
 from raylite.router.cli.commands.help import Group, argument
 from raylite.router.cli.printing import output
 
-name_or_pattern_argument = argument(
+database_or_pattern_argument = argument(
     "name",
     "The name of a database, or a pattern with *, ? or [...] that selects several. Quote a pattern in the shell.",
 )
-parallel_option = click.option(
+parallel_databases_option = click.option(
     "--parallel",
-    type=click.IntRange(1, limits.MAX_FAN_OUT_CONCURRENCY),
-    default=limits.DEFAULT_FAN_OUT_CONCURRENCY,
+    type=click.IntRange(1, limits.MAX_MULTI_DATABASE_CONCURRENCY),
+    default=limits.DEFAULT_MULTI_DATABASE_CONCURRENCY,
     show_default=True,
     metavar="N",
     help="With a pattern, the number of databases to work on at the same time.",
@@ -77,10 +77,10 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
     name="list",
     examples=["raylite migrations list shop --folder db/migrations", "raylite migrations list 'tenant-*'"],
 )
-@name_or_pattern_argument
+@database_or_pattern_argument
 @folder_option
-@parallel_option
-@data_option
+@parallel_databases_option
+@data_dir_option
 @json_option
 def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json: bool) -> None:
     """List the migrations that have not been applied yet.
@@ -95,16 +95,16 @@ def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
             report.run_rollout_and_report(name, folder, parallel, apply=False, as_json=as_json)
             return
         names = [path.name for path in session.pending_migrations(name, folder)]
-    output.print_names("pending", names, as_json=as_json)
+    output.print_list_with_heading("pending", names, as_json=as_json)
 
 
 @migrations.command(
     examples=["raylite migrations apply shop", "raylite migrations apply 'tenant-*' --parallel 32"]
 )
-@name_or_pattern_argument
+@database_or_pattern_argument
 @folder_option
-@parallel_option
-@data_option
+@parallel_databases_option
+@data_dir_option
 @json_option
 def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json: bool) -> None:
     """Apply the pending migrations in order.
@@ -127,4 +127,4 @@ def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
         if is_glob_pattern(name):
             report.run_rollout_and_report(name, folder, parallel, apply=True, as_json=as_json)
         else:
-            output.print_names("applied", session.apply_migrations(name, folder), as_json=as_json)
+            output.print_list_with_heading("applied", session.apply_migrations(name, folder), as_json=as_json)

@@ -8,23 +8,23 @@ from pathlib import Path
 import click
 
 from raylite.router.cli.commands.common import (
-    data_option,
+    data_dir_option,
     database_argument,
+    database_pattern_argument,
     json_option,
     open_cli_session,
-    pattern_argument,
 )
 from raylite.router.cli.commands.help import Command, argument
-from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP, QUERY_RANKING_MEASURES
+from raylite.router.cli.printing.wording import ACTOR_TABLE_COLUMN_HELP, QUERY_RANKING_MEASURES
 
 
 @click.command(
     cls=Command,
-    definitions={"Columns": ACTOR_COLUMN_HELP},
+    glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP},
     examples=["raylite status", "raylite status shop", "raylite status --json | jq .tolerated_nodes"],
 )
 @argument("name", "Show only this database's primary and replicas, as `raylite info` does.", default="")
-@data_option
+@data_dir_option
 @json_option
 def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     """Show raylite's problems, actors and fault tolerance.
@@ -39,13 +39,13 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     The exit status is 1 if an actor is still starting, does not respond or reports a problem.
     """
     from raylite.router.cli.status import reports
-    from raylite.router.client.database import running_actors
+    from raylite.router.client.database import expected_running_actor_names
 
     with open_cli_session(data_dir) as session:
         if name:
             info = session.database_info(name)
-            reports.print_database_info(info, session.starting_replicas(info), as_json=as_json)
-            is_well = sum(not one.problems for one in info.actors) == len(running_actors(info))
+            reports.print_database_info(info, session.replicas_not_yet_started(info), as_json=as_json)
+            is_well = sum(not one.problems for one in info.actors) == len(expected_running_actor_names(info))
         else:
             found = session.system_status()
             reports.print_system_status(found, as_json=as_json)
@@ -54,18 +54,18 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
         raise SystemExit(1)
 
 
-def _top_column_help() -> dict[str, dict[str, str]]:
-    from raylite.router.cli.status.top import LOAD_COLUMN_HELP
+def _column_help_for_top_command() -> dict[str, dict[str, str]]:
+    from raylite.router.cli.status.top import QUERY_LOAD_COLUMN_HELP
 
-    return {"Columns": LOAD_COLUMN_HELP}
+    return {"Columns": QUERY_LOAD_COLUMN_HELP}
 
 
 @click.command(
     cls=Command,
-    definitions=_top_column_help,
+    glossaries=_column_help_for_top_command,
     examples=["raylite top", "raylite top 'tenant-*'", "raylite top --every 10 > load.txt"],
 )
-@pattern_argument
+@database_pattern_argument
 @click.option(
     "--every",
     default=2.0,
@@ -74,7 +74,7 @@ def _top_column_help() -> dict[str, dict[str, str]]:
     metavar="SECONDS",
     help="The number of seconds between screen updates.",
 )
-@data_option
+@data_dir_option
 def top(pattern: str, every: float, data_dir: Path | None) -> None:
     """Watch the load and problems of all databases.
 
@@ -87,7 +87,7 @@ def top(pattern: str, every: float, data_dir: Path | None) -> None:
     from raylite.router.cli.status.top import run_live_view
 
     with open_cli_session(data_dir) as session:
-        run_live_view(partial(session.status_with_load_sample, pattern), every, pattern)
+        run_live_view(partial(session.status_with_busiest_databases, pattern), every, pattern)
 
 
 @click.command(cls=Command, examples=["raylite ui", "raylite ui --port 0"])
@@ -102,7 +102,7 @@ def top(pattern: str, every: float, data_dir: Path | None) -> None:
     metavar="PORT",
     help="The port to listen on. 0 selects a free port.",
 )
-@data_option
+@data_dir_option
 def ui(host: str, port: int, data_dir: Path | None) -> None:
     """Serve a web page to monitor and query databases.
 
@@ -133,7 +133,7 @@ def ui(host: str, port: int, data_dir: Path | None) -> None:
 
 
 @click.command(cls=Command, examples=["raylite queries"])
-@data_option
+@data_dir_option
 @json_option
 def queries(data_dir: Path | None, as_json: bool) -> None:
     """List the running queries, longest-running first.
@@ -148,7 +148,7 @@ def queries(data_dir: Path | None, as_json: bool) -> None:
 
 @click.command(cls=Command, examples=["raylite cancel 5f3a9c01"])
 @argument("query", "The id of the query or transaction, as shown by `raylite queries`.", metavar="ID")
-@data_option
+@data_dir_option
 @json_option
 def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
     """Cancel a running query and roll back its writes.
@@ -169,7 +169,7 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
 
 @click.command(
     cls=Command,
-    definitions={
+    glossaries={
         "Measures": {
             "ms": "The total time that SQLite spent on all runs of the query.",
             "runs": "The number of runs.",
@@ -198,7 +198,7 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
     metavar="N",
     help="The number of queries to show.",
 )
-@data_option
+@data_dir_option
 @json_option
 def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json: bool) -> None:
     """Show the most expensive queries and suggest indexes.

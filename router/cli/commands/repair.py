@@ -8,12 +8,12 @@ import click
 
 from raylite.policies import limits
 from raylite.router.cli.commands.common import (
-    data_option,
+    data_dir_option,
     json_option,
     open_cli_session,
-    recovered_retention_option,
-    regions_option,
+    retention_after_recovery_option,
     simulate_wan_option,
+    simulated_regions_option,
 )
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.printing import output
@@ -36,8 +36,8 @@ from raylite.router.cli.printing import output
     help="The cold storage to rebuild from: a folder, or an s3://, gs:// or az:// URL.  "
     "[default: the previous setting, or the folder `cold` in the data directory]",
 )
-@recovered_retention_option
-@regions_option
+@retention_after_recovery_option
+@simulated_regions_option
 @simulate_wan_option
 @click.option(
     "--discard-followers",
@@ -55,7 +55,7 @@ from raylite.router.cli.printing import output
     help="The followers that are permanently lost, as a comma-separated list such as follower:2,follower:3. "
     "Use this option only together with a database name.",
 )
-@data_option
+@data_dir_option
 @json_option
 def recover(
     name: str,
@@ -90,14 +90,14 @@ def recover(
         if gone:
             raise click.UsageError("--gone requires the NAME of a database.")
         found = cluster.recover(data_dir, regions, cold, discarded, wan=wan, retention=retention)
-        reports.print_recovered_system(found, as_json=as_json)
+        reports.print_system_recovery_report(found, as_json=as_json)
         return
     if cold or retention or regions or wan or discarded:
         raise click.UsageError(
             "--cold, --retention, --regions, --wan and --discard-followers cannot be used with the NAME of a database."
         )
     with open_cli_session(data_dir) as session:
-        reports.print_rebuilt_database(
+        reports.print_database_recovery_report(
             session.recover_database(name, gone.split(",") if gone else ()), as_json=as_json
         )
 
@@ -117,7 +117,7 @@ def recover(
     help="Keep the live database and resume its uploads, although cold storage holds a conflicting history. "
     "Use this option only on the original cluster, never on a cluster that was started from cloned disks.",
 )
-@data_option
+@data_dir_option
 @json_option
 def resolve(names: tuple[str, ...], take_cold_storage: bool, data_dir: Path | None, as_json: bool) -> None:
     """Resolve a data conflict from a restored or cloned disk.
@@ -160,7 +160,7 @@ def resolve(names: tuple[str, ...], take_cold_storage: bool, data_dir: Path | No
     metavar="FOLLOWER",
     help="The follower that takes over from the replaced follower.  [default: chosen by raylite]",
 )
-@data_option
+@data_dir_option
 @json_option
 def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: bool) -> None:
     """Replace a durability follower in all databases.
@@ -177,7 +177,7 @@ def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: 
 
 
 @click.command(cls=Command, examples=["raylite rebalance"])
-@data_option
+@data_dir_option
 @json_option
 def rebalance(data_dir: Path | None, as_json: bool) -> None:
     """Spread each database's followers over the nodes.
@@ -216,7 +216,7 @@ def rebalance(data_dir: Path | None, as_json: bool) -> None:
 @click.option(
     "--undo", is_flag=True, help="Let raylite use the node again. Moved databases stay where they are."
 )
-@data_option
+@data_dir_option
 @json_option
 def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json: bool) -> None:
     """Move raylite off a node, so that you can stop the node.

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import click
 
-from raylite.router.cli.commands.common import data_option, database_argument, open_cli_session
+from raylite.router.cli.commands.common import data_dir_option, database_argument, open_cli_session
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.printing.rendering import OUTPUT_MODES
 
 
 @click.command(
     cls=Command,
-    definitions={"Values of --mode": OUTPUT_MODES},
+    glossaries={"Values of --mode": OUTPUT_MODES},
     examples=[
         "raylite shell shop",
         "raylite shell shop .tables",
@@ -33,7 +33,7 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
     help="The format of results.",
 )
 @click.option("--create", "create_it", is_flag=True, help="Create the database if it does not exist.")
-@data_option
+@data_dir_option
 def shell(name: str, commands: tuple[str, ...], mode: str, create_it: bool, data_dir: Path | None) -> None:
     """Open an interactive SQL shell on a database.
 

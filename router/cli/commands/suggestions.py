@@ -12,24 +12,27 @@ from raylite.policies.errors import DatabaseNotFound, Error
 from raylite.router.client import api
 from raylite.router.execution.background import background
 
-_MAX_COMPARED_NAMES: Final = 500
+_MAX_SUGGESTION_CANDIDATES: Final = 500
 """The number of names that are compared with a misspelled one. The limit keeps errors quick with many databases."""
 
 
 @contextmanager
-def suggest_name_on_error() -> Generator[None]:
+def suggest_database_name_if_not_found() -> Generator[None]:
     """Add the most similar existing name to the advice of a `DatabaseNotFound`."""
     try:
         yield
     except DatabaseNotFound as error:
-        if not error.other and (similar := _similar_name(error.name)):
+        if not error.other and (similar := _most_similar_database_name(error.name)):
             error.advice = f"Did you mean {similar!r}? {error.advice}"
         raise
 
 
-def _similar_name(name: str) -> str:
+def _most_similar_database_name(name: str) -> str:
     with suppress(Error, TimeoutError):
-        page = background.run(api.database_page("", "", _MAX_COMPARED_NAMES), limits.STATUS_TIMEOUT_SECONDS)
+        page = background.run(
+            api.fetch_database_list_page("", "", _MAX_SUGGESTION_CANDIDATES),
+            limits.ACTOR_STATUS_TIMEOUT_SECONDS,
+        )
         names = {entry.name.lower(): entry.name for entry in page.entries if entry.name != name}
         for match in get_close_matches(name.lower(), names, n=1, cutoff=0.7):
             return names[match]

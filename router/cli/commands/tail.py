@@ -6,7 +6,12 @@ from pathlib import Path
 
 import click
 
-from raylite.router.cli.commands.common import data_option, database_argument, open_cli_session, region_option
+from raylite.router.cli.commands.common import (
+    client_region_option,
+    data_dir_option,
+    database_argument,
+    open_cli_session,
+)
 from raylite.router.cli.commands.help import Command
 
 
@@ -43,8 +48,8 @@ from raylite.router.cli.commands.help import Command
     is_flag=True,
     help="First enable the change feed for the tables of --table. It stays enabled when the command ends.",
 )
-@region_option
-@data_option
+@client_region_option
+@data_dir_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON lines in a terminal too.")
 def tail(
     name: str,

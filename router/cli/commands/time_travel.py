@@ -10,13 +10,13 @@ import msgspec
 
 from raylite.router.cli.commands.common import (
     TIME_FORMAT_HELP,
-    data_option,
+    data_dir_option,
     database_argument,
     json_option,
     open_cli_session,
-    recovered_retention_option,
-    regions_option,
+    retention_after_recovery_option,
     simulate_wan_option,
+    simulated_regions_option,
 )
 from raylite.router.cli.commands.help import Command, Group, argument
 from raylite.router.cli.exit_status import EXIT_FAILED
@@ -61,7 +61,7 @@ def time_travel() -> None:
 )
 @database_argument
 @timestamp_option
-@data_option
+@data_dir_option
 @json_option
 def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as_json: bool) -> None:
     """Show a database's bookmark and its earliest restore point.
@@ -69,7 +69,7 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
     A bookmark identifies one state of a database. The command shows the bookmark of the current state, or of the
     state at --timestamp. It also shows the oldest state that can still be restored.
     """
-    output.print_parsed_time(timestamp)
+    output.print_time_argument_as_utc(timestamp)
     with open_cli_session(data_dir) as session:
         output.print_fields(session.time_travel_info(name, timestamp), as_json=as_json)
 
@@ -85,7 +85,7 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
 @database_argument
 @timestamp_option
 @bookmark_option
-@data_option
+@data_dir_option
 @json_option
 def time_travel_restore(
     name: str, timestamp: str | None, bookmark: str | None, data_dir: Path | None, as_json: bool
@@ -115,7 +115,7 @@ def time_travel_restore(
 @argument("new", "The name of the new database.")
 @timestamp_option
 @bookmark_option
-@data_option
+@data_dir_option
 @json_option
 def fork(
     name: str, new: str, timestamp: str | None, bookmark: str | None, data_dir: Path | None, as_json: bool
@@ -127,18 +127,18 @@ def fork(
     existing snapshots and logs instead of copying them.
     """
     from raylite.router.cli.status import reports
-    from raylite.router.client.database import running_actors
+    from raylite.router.client.database import expected_running_actor_names
 
     moment = _timestamp_or_bookmark(timestamp, bookmark)
     with open_cli_session(data_dir) as session:
         found = session.fork(name, new, moment)
         # The primary has answered a query, but the replicas of a new database may still be starting.
-        reports.print_database_info(found, running_actors(found)[1:], as_json=as_json)
+        reports.print_database_info(found, expected_running_actor_names(found)[1:], as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite verify shop"])
 @database_argument
-@data_option
+@data_dir_option
 @json_option
 def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     """Check that cold storage can restore a database.
@@ -161,7 +161,7 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
 @argument(
     "place", "Where to store the backup: a folder, or an s3://, gs:// or az:// URL.", metavar="LOCATION"
 )
-@data_option
+@data_dir_option
 @json_option
 def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
     """Back up all databases and verify the backup.
@@ -198,10 +198,10 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
     "The backup is copied to this location.  "
     "[default: the folder `cold` in the data directory]",
 )
-@recovered_retention_option
-@regions_option
+@retention_after_recovery_option
+@simulated_regions_option
 @simulate_wan_option
-@data_option
+@data_dir_option
 @json_option
 def restore(
     place: str, cold: str, retention: float, regions: str, wan: bool, data_dir: Path | None, as_json: bool
@@ -216,7 +216,7 @@ def restore(
     from raylite.router.cli.lifecycle.backup import restore as restored
     from raylite.router.cli.status import reports
 
-    reports.print_recovered_system(
+    reports.print_system_recovery_report(
         restored(place, data_dir, regions, cold, wan=wan, retention=retention), as_json=as_json
     )
 
@@ -225,5 +225,5 @@ def _timestamp_or_bookmark(timestamp: str | None, bookmark: str | None) -> str |
     if timestamp and bookmark:
         raise click.UsageError("--timestamp and --bookmark cannot be used together.")
     moment = bookmark if timestamp is None else timestamp
-    output.print_parsed_time(moment)
+    output.print_time_argument_as_utc(moment)
     return moment

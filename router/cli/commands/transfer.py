@@ -12,20 +12,20 @@ import msgspec
 
 from raylite.policies.features.transfer import TransferFormat
 from raylite.router.cli.commands.common import (
+    client_region_option,
     create_if_missing_option,
-    data_option,
+    data_dir_option,
     database_argument,
     json_option,
     open_cli_session,
-    region_option,
     timeout_option,
 )
 from raylite.router.cli.commands.help import Command
-from raylite.router.cli.files import INPUT_FILE, OUTPUT_FILE
+from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE, OUTPUT_FILE_PARAM_TYPE
 from raylite.router.cli.printing import output
 from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format
 
-_TABLE_FORMATS: Final = [one.value for one in Format]
+_TABULAR_FILE_FORMATS: Final = [one.value for one in Format]
 _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
 
 
@@ -44,7 +44,7 @@ _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
     "--output",
     "path",
     required=True,
-    type=OUTPUT_FILE,
+    type=OUTPUT_FILE_PARAM_TYPE,
     help="The file to write, or - for standard output. The path may be a pipe or a symbolic link. "
     "When writing to a pipe, raylite first saves a temporary copy in $TMPDIR, so that directory needs free space.",
 )
@@ -84,8 +84,8 @@ _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
     help="Prefix CSV and TSV text that begins with =, +, - or @ with an apostrophe, "
     "so that spreadsheets do not run it.",
 )
-@region_option
-@data_option
+@client_region_option
+@data_dir_option
 @json_option
 def export(
     name: str,
@@ -109,12 +109,12 @@ def export(
     file, which needs --table. A final .gz adds gzip compression. Extensions of unsupported formats, such as .zip, are
     refused. Any other file name produces SQL.
     """
-    from raylite.router.cli.printing.progress import transfer_progress
+    from raylite.router.cli.printing.progress import transfer_progress_bar
     from raylite.router.features.files.transfer.pipes import file_descriptor_for_path
 
     with open_cli_session(data_dir) as session:
         database = session.connect(name, create=False, region=region)
-        with transfer_progress(f"Exporting {name}") as progress:
+        with transfer_progress_bar(f"Exporting {name}") as progress:
             found = database.export(
                 path,
                 kind=kind,
@@ -155,7 +155,7 @@ def _parse_column_types(
     "--file",
     "path",
     required=True,
-    type=INPUT_FILE,
+    type=INPUT_FILE_PARAM_TYPE,
     help="The file to import, or - for standard input. The path may be a pipe or a symbolic link. "
     "When reading from a pipe, raylite first saves the input in $TMPDIR, so that directory needs free space.",
 )
@@ -167,9 +167,9 @@ def _parse_column_types(
 @click.option(
     "--format",
     "kind",
-    type=click.Choice(_TABLE_FORMATS, case_sensitive=False),
+    type=click.Choice(_TABULAR_FILE_FORMATS, case_sensitive=False),
     metavar="FORMAT",
-    help=f"The format of a table file: {', '.join(_TABLE_FORMATS)}.  [default: chosen by the extension or content]",
+    help=f"The format of a table file: {', '.join(_TABULAR_FILE_FORMATS)}.  [default: chosen by the extension or content]",
 )
 @click.option(
     "--type",
@@ -216,7 +216,7 @@ def _parse_column_types(
 @click.option("--sheet", metavar="NAME", help="The sheet to read from an Excel workbook that has several.")
 @timeout_option
 @create_if_missing_option
-@data_option
+@data_dir_option
 @json_option
 def import_(
     name: str,
@@ -246,7 +246,7 @@ def import_(
     With --table, the command appends the file's rows to that table and matches the columns by name. Standard error
     shows what raylite assumed about the file. See docs/guides/loading.md.
     """
-    from raylite.router.cli.printing.progress import transfer_progress
+    from raylite.router.cli.printing.progress import transfer_progress_bar
 
     table_options = (kind, encoding, delimiter, decimal, skip_lines, quotes, key, sheet)
     if table is None and (types or no_header or any(one is not None for one in table_options)):
@@ -257,11 +257,11 @@ def import_(
     with open_cli_session(data_dir) as session:
         database = session.connect(name, create=create_it)
         if table is None:
-            with transfer_progress(f"Importing into {name}") as progress:
+            with transfer_progress_bar(f"Importing into {name}") as progress:
                 imported = database.import_file(path, progress=progress, timeout=timeout)
             output.print_fields(msgspec.structs.asdict(imported), as_json=as_json)
             return
-        with transfer_progress(f"Loading {table}") as progress:
+        with transfer_progress_bar(f"Loading {table}") as progress:
             loaded = database.load(
                 table,
                 path,

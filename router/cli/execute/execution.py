@@ -16,20 +16,20 @@ from raylite.policies.errors import DatabaseNotFound, Invalid, NotAllowed
 from raylite.policies.sql.splitting import statements as split
 from raylite.policies.sql.tokens import first_word, statement_keyword
 from raylite.router.cli.execute.result_printer import ResultPrinter
-from raylite.router.cli.printing.progress import step_spinner, transfer_progress
+from raylite.router.cli.printing.progress import step_spinner, transfer_progress_bar
 from raylite.router.cli.session import CliSession
 from raylite.router.client import api
-from raylite.router.client.database import run_file
+from raylite.router.client.database import run_sql_file
 from raylite.router.client.sync import Database, Statement
 from raylite.router.execution.background import background
 from raylite.router.execution.results import results_from_response
 from raylite.router.features.files.transfer.input_files import read_sql
-from raylite.router.features.files.transfer.pipes import is_stream
+from raylite.router.features.files.transfer.pipes import is_pipe_socket_or_device
 
 _READ_ONLY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
 _COMMIT_KEYWORDS: Final = frozenset({"COMMIT", "END"})
 _TRANSACTION_CONTROL_KEYWORDS: Final = _COMMIT_KEYWORDS | {"BEGIN", "ROLLBACK", "SAVEPOINT", "RELEASE"}
-_ERRORS_THAT_SKIP_DATABASE_CREATION: Final = (
+_SQL_ERRORS_PREVENTING_AUTO_CREATE: Final = (
     "no such table",
     "syntax error",
     "incomplete input",
@@ -42,7 +42,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
 
     session: CliSession
     printer: ResultPrinter
-    name: str
+    database_name: str
     region: str | None
     create: bool
     timeout: float | None
@@ -64,7 +64,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
             for one in statements:
                 self._run_statement(database.prepare(one))
         elif statements:
-            with step_spinner(f"Running SQL on {self.name}"):
+            with step_spinner(f"Running SQL on {self.database_name}"):
                 if is_transaction:
                     results = database.batch(map(database.prepare, statements), timeout=self.timeout)
                 else:
@@ -84,10 +84,10 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
             self.run_sql(sql)
             return
         self._connect(statements)
-        database = background.run(api.connect_async(self.name, region=self.region))
+        database = background.run(api.connect_async(self.database_name, region=self.region))
         seconds = api.settings().config.max_query_seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
-        with transfer_progress(f"Running SQL on {self.name}") as progress:
-            work = run_file(database, path, progress=progress, timeout=self.timeout)
+        with transfer_progress_bar(f"Running SQL on {self.database_name}") as progress:
+            work = run_sql_file(database, path, progress=progress, timeout=self.timeout)
             asked, imported = background.run(work, seconds)
         for result in results_from_response(asked.answer, asked.round_trip_ms, asked.attempts):
             self.printer.add_result(result)
@@ -103,24 +103,26 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         self._run_statement(session.prepare(sql))
         self.printer.finish(session.bookmark)
 
-    def run_on_past_state(self, sql: str, moment: str) -> None:
+    def run_time_travel_query(self, sql: str, moment: str) -> None:
         """Run one statement on an earlier state of the database."""
-        with step_spinner(f"Finding an earlier state of {self.name}"):
-            past = api.connect(self.name, region=self.region).at(moment)
+        with step_spinner(f"Finding an earlier state of {self.database_name}"):
+            past = api.connect(self.database_name, region=self.region).at(moment)
         self._run_statement(past.prepare(sql))
         self.printer.finish(past.bookmark)
 
     def _run_statement(self, statement: Statement) -> None:
-        with step_spinner(f"Running SQL on {self.name}"):
+        with step_spinner(f"Running SQL on {self.database_name}"):
             start = statement.run if self.printer.output_mode is None else statement.stream
             result = start(timeout=self.timeout)
         self.printer.add_result(result)
 
     def _connect(self, statements: Sequence[str]) -> Database:
         """Connect to the database. Create it if allowed, unless the first statement would fail in an empty database."""
-        reason = _failure_in_empty_database(statements) if self.create else ""
+        reason = _compile_error_in_empty_database(statements) if self.create else ""
         try:
-            return self.session.connect(self.name, create=self.create and not reason, region=self.region)
+            return self.session.connect(
+                self.database_name, create=self.create and not reason, region=self.region
+            )
         except DatabaseNotFound as error:
             if reason:
                 error.advice = (
@@ -139,12 +141,12 @@ def _read_small_sql_file(path: Path) -> str:
     Errors are ignored here, because the import of the file reports them.
     """
     with suppress(Invalid, OSError):
-        if not is_stream(path) and path.stat().st_size <= limits.SQL_BYTES:
+        if not is_pipe_socket_or_device(path) and path.stat().st_size <= limits.SQL_BYTES:
             return read_sql(path)
     return ""
 
 
-def _failure_in_empty_database(statements: Sequence[str]) -> str:
+def _compile_error_in_empty_database(statements: Sequence[str]) -> str:
     """Return the error that the first statement would raise in an empty database, or "".
 
     The statement is only compiled, before the real database is created. Deleting a new database after a
@@ -157,6 +159,6 @@ def _failure_in_empty_database(statements: Sequence[str]) -> str:
             connection.execute(first)
         except apsw.SQLError as error:
             # Other errors, such as an unknown function, can be due to what raylite adds to SQLite.
-            if any(text in str(error) for text in _ERRORS_THAT_SKIP_DATABASE_CREATION):
+            if any(text in str(error) for text in _SQL_ERRORS_PREVENTING_AUTO_CREATE):
                 return str(error)
     return ""

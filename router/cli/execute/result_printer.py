@@ -9,7 +9,7 @@ import msgspec
 from raylite.policies.query import Value
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.progress import console, stderr_console
-from raylite.router.cli.printing.rendering import json_value, render
+from raylite.router.cli.printing.rendering import print_query_result, sqlite_value_to_json
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.execution.cursors import RowStream
 from raylite.router.execution.results import Meta, Result
@@ -39,13 +39,15 @@ class ResultPrinter:
         if isinstance(result, RowStream):
             assert self.output_mode is not None, "the JSON document needs whole results"
             with result:
-                render(
+                print_query_result(
                     result.columns, result.rows(), console.file, self.output_mode, headers=self._shows_headers
                 )
         elif self.output_mode is None:
             self._json_results.append(_result_as_json(result))
         else:
-            render(result.columns, result.rows, console.file, self.output_mode, headers=self._shows_headers)
+            print_query_result(
+                result.columns, result.rows, console.file, self.output_mode, headers=self._shows_headers
+            )
 
     def finish(self, bookmark: str = "") -> None:
         """Print the collected JSON results, or else a summary line.
@@ -71,7 +73,9 @@ class ResultPrinter:
 
 def _json_value_keeping_infinity(value: Value) -> Value | msgspec.Raw:
     """Return a value for JSON encoding. An infinite number becomes raw JSON, because msgspec would write null."""
-    return msgspec.Raw(json_value(value)) if isinstance(value, float) and math.isinf(value) else value
+    return (
+        msgspec.Raw(sqlite_value_to_json(value)) if isinstance(value, float) and math.isinf(value) else value
+    )
 
 
 def _result_as_json(result: Result) -> dict[str, object]:

@@ -16,10 +16,10 @@ from raylite.actors.cold import marker, names
 from raylite.actors.cold.backup import BackupVerification, copy_store, verify_backup
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.store import Store
-from raylite.actors.features.extensions import READER_EXTENSIONS
+from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.platform.paths import data_directory
 from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import ActorCall, make_actor_proxy
+from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.actors.primary.primary import Primary
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
@@ -28,7 +28,7 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, retention_days_to_seconds
 from raylite.router.cli.lifecycle import cluster
-from raylite.router.cli.printing.progress import transfer_progress
+from raylite.router.cli.printing.progress import transfer_progress_bar
 from raylite.router.client import api
 from raylite.router.client.moments import format_time_us
 from raylite.router.execution.background import background
@@ -67,7 +67,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
         )
     source, target = open_store(settings.cold), _open_backup_store(place, settings.cold)
     marker.check_store_owner(source, settings.system_id)
-    with transfer_progress("Backing up") as report_progress:
+    with transfer_progress_bar("Backing up") as report_progress:
         report_progress(Step("uploading the latest writes", 0, 0))
         entries = background.run(list_databases(ray_calls.call))
         registry_id = marker.read_store_owner(source).registry_id
@@ -86,7 +86,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
                 proven = (
                     BackupVerification(one)
                     if is_new
-                    else verify_backup(target, one, Path(folder), READER_EXTENSIONS)
+                    else verify_backup(target, one, Path(folder), READ_CONNECTION_EXTENSIONS)
                 )
                 found.append(_backup_result(name, proven, upload_problems.get(one, "")))
     return found
@@ -103,7 +103,7 @@ def _open_backup_store(place: str, cold: str) -> Store:
 
 
 async def flush_to_cold_storage(
-    call: ActorCall, entries: Sequence[DatabaseEntry], registry_id: str
+    call: ActorMethodCaller, entries: Sequence[DatabaseEntry], registry_id: str
 ) -> dict[str, str]:
     """Upload the committed writes of the running databases and the catalogue to cold storage.
 
@@ -145,7 +145,7 @@ def restore(
     retention_days_to_seconds(retention)  # validate before the long copy
     path = data_directory(data_dir)
     for store in (cold, place):
-        data_format.check_stored_formats(path, store)
+        data_format.check_stored_format_versions(path, store)
     if cluster.find_running_cluster(path) is not None:
         raise NotAllowed(
             f"Restoring into the data directory of a running system ({path})",
@@ -158,7 +158,7 @@ def restore(
     ):  # otherwise `recover` resumes, or reports why it cannot
         source = _open_backup_store(place, own)
         marker.read_store_owner(source)
-        with transfer_progress("Restoring the backup") as report_progress:
+        with transfer_progress_bar("Restoring the backup") as report_progress:
             copy_store(
                 source,
                 open_store(own),

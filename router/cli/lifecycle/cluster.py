@@ -29,11 +29,11 @@ from raylite.actors.platform.paths import data_directory
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
-from raylite.policies.config import check_running_config, checked_config
+from raylite.policies.config import check_settings_match_running_config, config_with_overrides
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.rebuilt import RebuiltDatabase, RecoveryReport
 from raylite.policies.regions import DEFAULT_REGIONS, Regions, parse_regions
-from raylite.policies.system import Settings, checked_hibernate_seconds, retention_days_to_seconds
+from raylite.policies.system import Settings, checked_hibernation_idle_seconds, retention_days_to_seconds
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.progress import step_spinner
@@ -93,7 +93,7 @@ class _StartOptions(msgspec.Struct, frozen=True):
 
     def check_matches_running_system(self, running: Settings) -> None:
         """Raise `NotAllowed` if an option of `raylite up` differs from the running system, which would ignore it."""
-        check_running_config(self.setting_overrides, running.config)
+        check_settings_match_running_config(self.setting_overrides, running.config)
         differs = {
             "--regions": self.regions and parse_regions(self.regions)[0] != running.virtual,
             "--cold": self.cold_storage_location
@@ -122,17 +122,17 @@ def up(
     overrides: Mapping[str, float | str] | None = None,
 ) -> dict[str, object]:
     """Start a cluster for a data directory unless one is running. With RAY_ADDRESS, only add raylite's actors to it."""
-    seconds = checked_hibernate_seconds(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
+    seconds = checked_hibernation_idle_seconds(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
     kept = retention_days_to_seconds(retention)
     options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
     path = data_directory(data_dir)
-    data_format.check_stored_formats(path, cold_location.absolute_cold_storage_address(cold))
+    data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))
     recorded = find_running_cluster(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
-        _report_cold_storage_problems(_check_running_cluster(recorded, options), cold)
+        _report_cold_storage_problems(_check_cluster_matches_options(recorded, options), cold)
         return _cluster_details(path, recorded, started=False)
     if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
-        checked_config(overrides, DataDirectory(path).read_config())
+        config_with_overrides(overrides, DataDirectory(path).read_config())
 
     def start(
         directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
@@ -174,7 +174,7 @@ def _report_cold_storage_problems(problems: list[str], given: str) -> None:
     output.print_note(escape(f"Warning: {text}"))
 
 
-def _check_running_cluster(cluster: ClusterFile, options: _StartOptions) -> list[str]:
+def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions) -> list[str]:
     """Check that a running cluster matches this raylite version and the options of `raylite up`.
 
     Return messages about the nodes that cannot use the cold storage that `--cold` named.
@@ -220,7 +220,7 @@ def recover(
     def start(
         directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
     ) -> tuple[RecoveryReport, list[str]]:
-        settings = system.running_system_settings() or system.recover_system(
+        settings = system.running_system_settings() or system.recover_system_from_cold_storage(
             directory,
             virtual,
             region_locations,
@@ -231,13 +231,13 @@ def recover(
         )
         return system.fetch_recovery_report(settings)
 
-    data_format.check_stored_formats(path, cold_location.absolute_cold_storage_address(cold))
+    data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))
     recorded = find_running_cluster(path)
     if recorded is None:
         address, (found, unnamed) = _start_cluster(path, regions, "Recovering from cold storage", start)
     else:
         joined = recorded
-        address, (found, unnamed) = _run_in_cluster(
+        address, (found, unnamed) = _run_while_connected_to_ray(
             path, lambda: joined, lambda directory: start(directory, (), Regions())
         )
     if not found.databases:
@@ -268,7 +268,7 @@ def down(data_dir: Path | None) -> dict[str, object]:
             directory.lock()
             cleanup.callback(directory.unlock)
         step("uploading to cold storage")
-        report = _upload_before_stop(recorded)
+        report = _flush_to_cold_storage_before_stop(recorded)
         ended: list[int] = []
         if recorded is not None and (recorded.pids or not recorded.is_joinable):
             step("stopping the Ray head node and its processes")
@@ -280,7 +280,7 @@ def down(data_dir: Path | None) -> dict[str, object]:
     return {"data": str(path), "ended": ended, "upload": report.outcome.value}
 
 
-def _upload_before_stop(recorded: ClusterFile | None) -> UploadReport:
+def _flush_to_cold_storage_before_stop(recorded: ClusterFile | None) -> UploadReport:
     """Upload the latest writes to cold storage before a shutdown, and return a report of whether that succeeded.
 
     The cluster is the head node that `up` started, or else RAY_ADDRESS, or else the cluster that `up` joined.
@@ -314,7 +314,7 @@ def _start_cluster(
     """
     existing = os.environ.get("RAY_ADDRESS")
     names, region_locations = parse_regions(regions.split(",") if regions else DEFAULT_REGIONS)
-    with _print_warnings_at_end(), step_spinner(what) as step, ExitStack() as undo:
+    with _defer_python_warnings(), step_spinner(what) as step, ExitStack() as undo:
 
         def enter() -> ClusterFile:
             _stop_leftover_processes(path)
@@ -322,7 +322,9 @@ def _start_cluster(
                 step(f"connecting to the Ray cluster at {existing}")
                 return ClusterFile(existing, "", ())
             step("starting a Ray head node")
-            DataDirectory(path).wait_for_journal_locks()  # a cluster that holds them keeps its cluster.json
+            DataDirectory(
+                path
+            ).wait_until_journals_unlocked()  # a cluster that holds them keeps its cluster.json
             found = start_head(path)
             undo.callback(_stop_head_and_remove_cluster_file, path, found)
             system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
@@ -335,13 +337,13 @@ def _start_cluster(
             with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_WAIT_SECONDS):
                 return start(directory, names if regions else (), region_locations)
 
-        done = _run_in_cluster(path, enter, work)
+        done = _run_while_connected_to_ray(path, enter, work)
         undo.pop_all()
     return done
 
 
 @contextmanager
-def _print_warnings_at_end() -> Iterator[None]:
+def _defer_python_warnings() -> Iterator[None]:
     """Collect the Python warnings of a `with` block, and print them at its end without source locations."""
     with warnings.catch_warnings(record=True) as caught:
         try:
@@ -367,7 +369,7 @@ def _stop_head_and_remove_cluster_file(path: Path, cluster: ClusterFile) -> list
     return ended
 
 
-def _run_in_cluster(
+def _run_while_connected_to_ray(
     path: Path, enter: Callable[[], ClusterFile], work: Callable[[DataDirectory], ResultT]
 ) -> tuple[str, ResultT]:
     """Lock the data directory, connect to the Ray cluster that `enter` returns, and call `work`.
@@ -391,11 +393,11 @@ def _run_in_cluster(
 
 RAY_TEMP_DIR_PREFIX = "raylite-"
 PROCESS_STOP_TIMEOUT_SECONDS = 15.0
-PROCESS_POLL_SECONDS = 0.1
+PROCESS_POLL_INTERVAL_SECONDS = 0.1
 _HEAD_NODE_PORT_RANGE = range(20_000, 32_768)
 """The ports for a new head node: above those of Ray's workers, and below Linux's ephemeral ports."""
 _MAX_PORT_PROBES = 200
-_RAY_SOCKET_PATH_BYTES = 87
+_LONGEST_RAY_SOCKET_SUBPATH_BYTES = 87
 """The length of Ray's longest socket path within the temporary directory: `raylite-*/session_*/sockets/NAME`."""
 
 
@@ -406,13 +408,15 @@ def start_head(data_dir: Path) -> ClusterFile:
     """
     host = ray_node.node_ip()
     token = secrets.token_hex(32)
-    temp_dir = tempfile.mkdtemp(prefix=RAY_TEMP_DIR_PREFIX, dir=socket_temp_directory(_RAY_SOCKET_PATH_BYTES))
+    temp_dir = tempfile.mkdtemp(
+        prefix=RAY_TEMP_DIR_PREFIX, dir=socket_temp_directory(_LONGEST_RAY_SOCKET_SUBPATH_BYTES)
+    )
     ports = free_ports(7, host)
     command = [
         *ray_node.RAY_COMMAND, "start", "--head", "--block",
         f"--node-ip-address={host}", f"--port={ports[0]}", f"--dashboard-port={ports[1]}",
         f"--ray-client-server-port={ports[2]}", f"--dashboard-agent-listen-port={ports[3]}",
-        # With fixed ports, the raylet does not wait for its agents. See `ray_node._with_dashboard_agent_port`.
+        # With fixed ports, the raylet does not wait for its agents. See `ray_node._add_dashboard_agent_port_flag`.
         f"--dashboard-agent-grpc-port={ports[4]}", f"--metrics-export-port={ports[5]}",
         f"--runtime-env-agent-port={ports[6]}",
         f"--temp-dir={temp_dir}", f"--object-store-memory={RAY_OBJECT_STORE_BYTES}", "--disable-usage-stats",
@@ -420,13 +424,13 @@ def start_head(data_dir: Path) -> ClusterFile:
     environment = (
         RAY_NODE_ENVIRONMENT_VARIABLES | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
     )
-    environment |= ray_node.node_environment(host)
+    environment |= ray_node.env_vars_for_node_ip(host)
     with open(data_dir / "ray.log", "wb") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
         )
     address, dashboard = (
-        ray_node.with_loopback_alias(f"{host}:{ports[0]}"),
+        ray_node.zero_pad_loopback_ip(f"{host}:{ports[0]}"),
         f"http://{ray_node.LOOPBACK_IP}:{ports[1]}",
     )
     cluster = ClusterFile(
@@ -449,10 +453,10 @@ def stop_head(cluster: ClusterFile) -> list[int]:
     # A running `ray start` stops its children in order. Orphans need a signal each.
     for pid in set(chosen).intersection(cluster.pids) or chosen:
         _send_signal(pid, signal.SIGTERM)
-    if not wait_for_exit(family, PROCESS_STOP_TIMEOUT_SECONDS):
+    if not wait_for_processes_to_exit(family, PROCESS_STOP_TIMEOUT_SECONDS):
         for pid in family:
             _send_signal(pid, signal.SIGKILL)
-        if not wait_for_exit(family, PROCESS_STOP_TIMEOUT_SECONDS):
+        if not wait_for_processes_to_exit(family, PROCESS_STOP_TIMEOUT_SECONDS):
             left = ", ".join(str(pid) for pid in family if processes.find_process(pid))
             raise Error(
                 f"Processes {left} did not exit after SIGKILL. Data is kept. Run `raylite down` again."
@@ -469,7 +473,7 @@ def remove_unused_temp_dir(temp_dir: str, seconds: float = 0.0) -> None:
     users = [
         one.pid for one in processes.running_processes() if processes.command_line_contains(one.pid, temp_dir)
     ]
-    if not users or wait_for_exit(users, seconds):
+    if not users or wait_for_processes_to_exit(users, seconds):
         shutil.rmtree(path, ignore_errors=True)
 
 
@@ -519,18 +523,20 @@ def _wait_for_head_start(process: subprocess.Popen[bytes], temp_dir: str, log: P
             raise Unreachable("the new Ray head node", reason, advice)
         if ray_private.has_node_started(temp_dir):  # the head's port opens long before a driver can join
             return
-        time.sleep(PROCESS_POLL_SECONDS)
+        time.sleep(PROCESS_POLL_INTERVAL_SECONDS)
     reason = f"Ray did not start within {limits.PROCESS_START_TIMEOUT_SECONDS:g} s"
     raise Unreachable("the new Ray head node", reason, advice)
 
 
-def wait_for_exit(pids: list[int], seconds: float) -> bool:
+def wait_for_processes_to_exit(pids: list[int], seconds: float) -> bool:
     """Wait up to `seconds` for these processes to exit, and return whether all of them did."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         if not any(processes.find_process(pid) for pid in pids):
             return True
-        time.sleep(PROCESS_POLL_SECONDS)  # poll, because `waitpid` works only for children of this process
+        time.sleep(
+            PROCESS_POLL_INTERVAL_SECONDS
+        )  # poll, because `waitpid` works only for children of this process
     return False
 
 

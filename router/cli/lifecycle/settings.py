@@ -9,7 +9,7 @@ from raylite.policies.config import check_setting
 from raylite.policies.errors import ParameterError
 
 _BYTES_PER_UNIT = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
-_SIZE_PATTERN = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_BYTES_PER_UNIT)})")
+_BYTE_SIZE_PATTERN = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_BYTES_PER_UNIT)})")
 
 
 def parse_overrides(assignments: Iterable[str], placement: str | None = None) -> dict[str, float | str]:
@@ -25,7 +25,7 @@ def parse_overrides(assignments: Iterable[str], placement: str | None = None) ->
             raise ParameterError(
                 f"--set {assignment} has no value", "Use NAME=VALUE, for example --set query_seconds=60."
             )
-        value = _parse_value(name, text)
+        value = _parse_setting_value(name, text)
         check_setting(name, value)
         overrides[name] = value
     if placement is not None and overrides.setdefault("placement", placement) != placement:
@@ -36,9 +36,9 @@ def parse_overrides(assignments: Iterable[str], placement: str | None = None) ->
     return overrides
 
 
-def _parse_value(name: str, text: str) -> float | str:
+def _parse_setting_value(name: str, text: str) -> float | str:
     is_size = name.endswith("_bytes")
-    if is_size and (size := _SIZE_PATTERN.fullmatch(text)):
+    if is_size and (size := _BYTE_SIZE_PATTERN.fullmatch(text)):
         return int(size[1]) * _BYTES_PER_UNIT[size[2]]
     for kind in (int, float):
         try:

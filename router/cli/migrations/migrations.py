@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.errors import (
     Cancelled,
@@ -33,21 +33,21 @@ from raylite.policies.errors import (
     StatementError,
 )
 from raylite.policies.query import InternalSqlText
-from raylite.policies.sql.splitting import file_statements
+from raylite.policies.sql.splitting import read_sql_file_statements
 from raylite.policies.sql.tokens import first_word, is_empty_sql
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.common import ProgressCallback
-from raylite.router.features.files.transfer.input_files import read_utf8
+from raylite.router.features.files.transfer.input_files import read_sql_as_utf8
 
 MIGRATIONS_TABLE: Final = "d1_migrations"
 CHECKSUMS_TABLE: Final = "d1_migrations_checksums"
 SQL_FILE_SUFFIX: Final = ".sql"
-_FOLDER_MIGRATION_FILE_NAME: Final = "migration.sql"
+_SQL_FILE_NAME_IN_SUBFOLDER: Final = "migration.sql"
 """The file name of a migration that has a folder of its own, as in Prisma and Drizzle."""
 _DOWN_MIGRATION_SUFFIX: Final = ".down.sql"
 """The ending of a file that reverts a migration, as golang-migrate and sqlx write them."""
 _MIGRATION_NUMBER_DIGITS: Final = 4
-_NUMBER_PATTERN: Final = re.compile(r"\d+")
+_DIGIT_SEQUENCE_REGEX: Final = re.compile(r"\d+")
 _MAX_FILE_NAME_LENGTH: Final = 255
 """The maximum length of a file name. Numbers in migration names are padded to this length for sorting."""
 _CREATE_MIGRATIONS_TABLE_SQL: Final = (
@@ -67,11 +67,11 @@ _READ_CHECKSUMS_SQL: Final = InternalSqlText(
 
 The join leaves out a migration whose row was deleted, even if wrangler has applied the migration again.
 """
-_RECORD_APPLIED_STATEMENT_COUNT: Final = 4
+_BOOKKEEPING_STATEMENT_COUNT: Final = 4
 """The number of statements that raylite puts before a migration's SQL, to record the migration as applied."""
 _MAX_BATCHED_MIGRATION_BYTES: Final = 64 << 10
 """The size of the largest migration that is kept in memory and sent as a batch."""
-_BATCH_TIMEOUT_SECONDS: Final = 5.0
+_BATCHED_MIGRATION_TIMEOUT_SECONDS: Final = 5.0
 """The timeout of a migration that is sent as a batch. It is short, because a slower one is retried as an import."""
 
 
@@ -106,7 +106,7 @@ def create_migration_file(folder: Path, message: str, now: datetime) -> Path:
             f"the migration message {message!r} cannot be used in a file name",
             "Give a message that is not empty and contains no slash.",
         )
-    with translate_file_errors(folder):
+    with translate_temp_file_os_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
         number = f"{_next_migration_number(folder):0{_MIGRATION_NUMBER_DIGITS}}"
         path = folder / f"{number}_{name}{SQL_FILE_SUFFIX}"
@@ -126,8 +126,8 @@ def list_migration_files(folder: Path) -> list[Migration]:
             f"the migrations folder {folder} does not exist",
             "Choose another folder with --folder, or run `raylite migrations create`.",
         )
-    found = [Migration(path.relative_to(folder).as_posix(), path) for path in _sql_files(folder)]
-    return sorted(found, key=lambda one: _sort_key(one.name))
+    found = [Migration(path.relative_to(folder).as_posix(), path) for path in _walk_sql_files(folder)]
+    return sorted(found, key=lambda one: _natural_sort_key(one.name))
 
 
 async def find_pending_migrations(database: AsyncDatabase, folder: Path) -> list[Migration]:
@@ -139,7 +139,7 @@ async def find_pending_migrations(database: AsyncDatabase, folder: Path) -> list
         ParameterError: The database lists an applied `migration.sql` without its folder, so it is unknown
             which migration that was.
     """
-    found = await asyncio.to_thread(with_checksums, list_migration_files(folder))
+    found = await asyncio.to_thread(migrations_with_checksums, list_migration_files(folder))
     missing, warnings = await select_pending_migrations(database, found)
     warnings += [
         changed_file_warning(name, "this database")
@@ -157,30 +157,30 @@ async def select_pending_migrations(
     applied = await _fetch_applied_names(database)
     names = {one.name for one in found}
     known = applied | names
-    newest = max(filter(_is_top_level_sql_file, applied & names), key=_sort_key, default=None)
+    newest = max(filter(_is_top_level_sql_file, applied & names), key=_natural_sort_key, default=None)
     missing, warnings = [], []
     for migration in found:
         if migration.name in applied:
             continue
-        if reason := _reason_to_skip(migration.name, known, newest):
+        if reason := _reason_to_skip_migration(migration.name, known, newest):
             warnings.append(f"Warning: skipped {migration.name!r}: {reason}.")
         else:
             missing.append(migration)
-    if _FOLDER_MIGRATION_FILE_NAME in applied - names and any("/" in one.name for one in missing):
+    if _SQL_FILE_NAME_IN_SUBFOLDER in applied - names and any("/" in one.name for one in missing):
         raise ParameterError(
             f"the table {MIGRATIONS_TABLE} lists an applied migration as "
-            f"{_FOLDER_MIGRATION_FILE_NAME!r} without a folder name, "
+            f"{_SQL_FILE_NAME_IN_SUBFOLDER!r} without a folder name, "
             "so raylite cannot tell which migration was applied and might apply it twice",
             "Run this SQL first, with the migration's folder name in place of FOLDER: "
-            f"UPDATE {MIGRATIONS_TABLE} SET name = 'FOLDER/{_FOLDER_MIGRATION_FILE_NAME}' "
-            f"WHERE name = '{_FOLDER_MIGRATION_FILE_NAME}'",
+            f"UPDATE {MIGRATIONS_TABLE} SET name = 'FOLDER/{_SQL_FILE_NAME_IN_SUBFOLDER}' "
+            f"WHERE name = '{_SQL_FILE_NAME_IN_SUBFOLDER}'",
         )
     return missing, warnings
 
 
-def with_checksums(found: Sequence[Migration]) -> list[Migration]:
+def migrations_with_checksums(found: Sequence[Migration]) -> list[Migration]:
     """Return the migrations with their checksums. An unreadable file gets none, and fails when it is applied."""
-    return [one._replace(checksum=_read_checksum(one.path)) for one in found]
+    return [one._replace(checksum=_compute_file_checksum(one.path)) for one in found]
 
 
 async def select_changed_migrations(database: AsyncDatabase, found: Sequence[Migration]) -> list[str]:
@@ -214,7 +214,9 @@ async def apply(
     Raises `ParameterError` if the file has no statements.
     """
     with tempfile.TemporaryDirectory(prefix="raylite-migration-") as folder:
-        staged = await asyncio.to_thread(_write_staged_file, migration, Path(folder, migration.path.name))
+        staged = await asyncio.to_thread(
+            _write_copy_with_bookkeeping_sql, migration, Path(folder, migration.path.name)
+        )
         return await apply_staged_migration(database, staged, progress)
 
 
@@ -229,8 +231,8 @@ def stage_migration_files(found: Sequence[Migration], folder: Path) -> list[Migr
         copy = folder / f"{index}{SQL_FILE_SUFFIX}"
         try:
             staged.append(
-                _write_staged_file(migration, copy)._replace(
-                    batch_statements=_batch_statements(copy, migration.name)
+                _write_copy_with_bookkeeping_sql(migration, copy)._replace(
+                    batch_statements=_read_statements_if_batchable(copy, migration.name)
                 )
             )
         except Invalid as error:
@@ -238,18 +240,18 @@ def stage_migration_files(found: Sequence[Migration], folder: Path) -> list[Migr
     return staged
 
 
-def _batch_statements(path: Path, name: str) -> tuple[str, ...]:
+def _read_statements_if_batchable(path: Path, name: str) -> tuple[str, ...]:
     """Validate a migration file, and return its statements for one batch, or () if it needs a file import.
 
     Only a small migration of CREATE and ALTER statements is batched. Other statements could behave
     differently in a batch, because an import has its own rules for foreign keys, PRAGMAs and transactions.
     """
     is_small = path.stat().st_size <= _MAX_BATCHED_MIGRATION_BYTES
-    with translate_file_errors(path), path.open("rb") as file:
+    with translate_temp_file_os_errors(path), path.open("rb") as file:
         found = tuple(
-            one.sql for one in file_statements(file, name) if is_small and not is_empty_sql(one.sql)
+            one.sql for one in read_sql_file_statements(file, name) if is_small and not is_empty_sql(one.sql)
         )
-    own = found[_RECORD_APPLIED_STATEMENT_COUNT:]
+    own = found[_BOOKKEEPING_STATEMENT_COUNT:]
     return found if all(first_word(one) in ("CREATE", "ALTER") for one in own) else ()
 
 
@@ -274,7 +276,7 @@ async def apply_staged_migration(
         try:
             await database.batch(
                 map(database.prepare, migration.batch_statements),
-                timeout=min(_BATCH_TIMEOUT_SECONDS, database.seconds),
+                timeout=min(_BATCHED_MIGRATION_TIMEOUT_SECONDS, database.seconds),
             )
         except (Cancelled, DatabaseNotFound):
             raise
@@ -282,10 +284,10 @@ async def apply_staged_migration(
             is_in_doubt = error.may_have_applied
         else:
             return True
-    return await _apply_as_import(database, migration, progress) or is_in_doubt
+    return await _apply_through_sql_file_import(database, migration, progress) or is_in_doubt
 
 
-async def _apply_as_import(
+async def _apply_through_sql_file_import(
     database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None
 ) -> bool:
     try:
@@ -312,7 +314,7 @@ async def _fetch_applied_names(database: AsyncDatabase) -> frozenset[str]:
     return frozenset(str(row[0]) for row in rows)
 
 
-def _sql_files(folder: Path, ancestors: tuple[str, ...] = ()) -> Iterator[Path]:
+def _walk_sql_files(folder: Path, ancestors: tuple[str, ...] = ()) -> Iterator[Path]:
     real = os.path.realpath(folder)
     if real in ancestors:  # a symbolic link forms a cycle
         return
@@ -322,27 +324,27 @@ def _sql_files(folder: Path, ancestors: tuple[str, ...] = ()) -> Iterator[Path]:
         raise ParameterError(f"cannot read the folder {folder}: {error.strerror}") from error
     for path in paths:
         if path.is_dir():
-            yield from _sql_files(path, (*ancestors, real))
+            yield from _walk_sql_files(path, (*ancestors, real))
         elif path.suffix.lower() == SQL_FILE_SUFFIX:
             yield path
 
 
-def _sort_key(name: str) -> tuple[str, str]:
+def _natural_sort_key(name: str) -> tuple[str, str]:
     """Return a sort key that compares numbers by value: `9_b` comes before `10_a`, and `V1_9` before `V1_10`."""
-    return _NUMBER_PATTERN.sub(lambda number: number[0].zfill(_MAX_FILE_NAME_LENGTH), name), name
+    return _DIGIT_SEQUENCE_REGEX.sub(lambda number: number[0].zfill(_MAX_FILE_NAME_LENGTH), name), name
 
 
 def _name_without_suffix(name: str) -> str:
     """Return a migration's name without its suffix: `1_a` for `1_a.sql`, `1_a.SQL` and `1_a/migration.sql`."""
     folder, _, file = name.rpartition("/")
-    return folder if folder and file.lower() == _FOLDER_MIGRATION_FILE_NAME else name[: -len(SQL_FILE_SUFFIX)]
+    return folder if folder and file.lower() == _SQL_FILE_NAME_IN_SUBFOLDER else name[: -len(SQL_FILE_SUFFIX)]
 
 
 def _is_top_level_sql_file(name: str) -> bool:
     return "/" not in name and name.endswith(SQL_FILE_SUFFIX)
 
 
-def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str | None:
+def _reason_to_skip_migration(name: str, known: frozenset[str], newest: str | None) -> str | None:
     """Return the reason to skip a migration file that is not recorded as applied, or None if it should be applied.
 
     raylite 0.1, like wrangler by default, sees only plain `NAME.sql` files. A user may therefore have applied any other
@@ -362,10 +364,10 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
         return None
     stem = _name_without_suffix(name)
     if "/" in stem:
-        return f"a migration must be named NAME{SQL_FILE_SUFFIX} or NAME/{_FOLDER_MIGRATION_FILE_NAME}"
+        return f"a migration must be named NAME{SQL_FILE_SUFFIX} or NAME/{_SQL_FILE_NAME_IN_SUBFOLDER}"
     if stem + SQL_FILE_SUFFIX in known:
         return f"the file counts as a duplicate of the migration {stem + SQL_FILE_SUFFIX!r}"
-    if newest is not None and _sort_key(name) < _sort_key(newest):
+    if newest is not None and _natural_sort_key(name) < _natural_sort_key(newest):
         return (
             f"the later migration {newest!r} is already applied. "
             f"To apply the skipped file anyway, rename it to {stem + SQL_FILE_SUFFIX!r}"
@@ -373,33 +375,33 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
     return None
 
 
-def _write_staged_file(migration: Migration, target: Path) -> Migration:
+def _write_copy_with_bookkeeping_sql(migration: Migration, target: Path) -> Migration:
     """Copy a migration to `target` with a prefix of SQL that records it as applied, and return the copy.
 
     The prefix adds no line, so errors keep their line numbers. That SQL is not appended, because an
     unclosed comment at the end of the migration would hide it.
     """
-    text = read_utf8(migration.path, limits.TRANSFER_BYTES)
-    name, checksum = migration.name.replace("'", "''"), _checksum(text)
+    text = read_sql_as_utf8(migration.path, limits.TRANSFER_BYTES)
+    name, checksum = migration.name.replace("'", "''"), _normalized_sql_checksum(text)
     record = (
         f"{_CREATE_MIGRATIONS_TABLE_SQL} INSERT INTO \"{MIGRATIONS_TABLE}\" (name) VALUES ('{name}'); "
         f"{_CREATE_CHECKSUMS_TABLE_SQL} "
         f"INSERT OR REPLACE INTO \"{CHECKSUMS_TABLE}\" VALUES ('{name}', last_insert_rowid(), '{checksum}'); "
     )
-    with translate_file_errors(target):
+    with translate_temp_file_os_errors(target):
         target.write_bytes(record.encode() + text)
     is_blank = is_empty_sql(text.decode(errors="replace"))
     return Migration(migration.name, target, checksum=checksum, is_blank=is_blank)
 
 
-def _checksum(text: bytes) -> str:
+def _normalized_sql_checksum(text: bytes) -> str:
     """Return a checksum that ignores what git and editors change: line endings and white space at both ends."""
     return hashlib.sha256(text.replace(b"\r\n", b"\n").strip()).hexdigest()
 
 
-def _read_checksum(path: Path) -> str:
+def _compute_file_checksum(path: Path) -> str:
     try:
-        return _checksum(read_utf8(path, limits.TRANSFER_BYTES))
+        return _normalized_sql_checksum(read_sql_as_utf8(path, limits.TRANSFER_BYTES))
     except Invalid:
         return ""
 
@@ -407,5 +409,5 @@ def _read_checksum(path: Path) -> str:
 def _next_migration_number(folder: Path) -> int:
     """Return the highest number that starts a migration's name, plus one."""
     names = [one.name for one in list_migration_files(folder) if "/" not in _name_without_suffix(one.name)]
-    numbers = (int(found[0]) for found in map(_NUMBER_PATTERN.match, names) if found)
+    numbers = (int(found[0]) for found in map(_DIGIT_SEQUENCE_REGEX.match, names) if found)
     return max(numbers, default=0) + 1

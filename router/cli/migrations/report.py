@@ -11,7 +11,7 @@ from typing import Final
 
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from raylite.router.admin.matching import count_matching_databases, iterate_blocking
+from raylite.router.admin.matching import count_matching_databases, iterate_async_generator_blocking
 from raylite.router.cli.migrations import migrations
 from raylite.router.cli.migrations.rollout import MigrationOutcome, roll_out_migrations
 from raylite.router.cli.printing import output
@@ -29,11 +29,11 @@ def run_rollout_and_report(pattern: str, folder: Path, parallel: int, *, apply: 
         staged = (
             migrations.stage_migration_files(found, Path(temporary))
             if apply
-            else migrations.with_checksums(found)
+            else migrations.migrations_with_checksums(found)
         )
         total = background.run(count_matching_databases(pattern))
         with closing(
-            iterate_blocking(roll_out_migrations(pattern, staged, parallel, apply=apply))
+            iterate_async_generator_blocking(roll_out_migrations(pattern, staged, parallel, apply=apply))
         ) as results:
             outcomes = sorted(
                 _collect_migration_outcomes(results, total, apply=apply), key=attrgetter("database")
@@ -89,7 +89,7 @@ def _warn_of_changed_files(outcomes: Sequence[MigrationOutcome]) -> None:
     """Print one warning for each migration file that changed after it was applied, however many databases have it."""
     databases_of: dict[str, list[str]] = {}
     for outcome in outcomes:
-        for name in outcome.changed_files:
+        for name in outcome.files_changed_since_applied:
             databases_of.setdefault(name, []).append(outcome.database)
     for name, databases in databases_of.items():
         named, more = databases[:_MAX_DATABASES_IN_WARNING], databases[_MAX_DATABASES_IN_WARNING:]

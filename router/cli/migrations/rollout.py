@@ -12,7 +12,7 @@ from functools import partial
 
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error
-from raylite.router.admin.matching import map_databases, matching_databases, with_retries
+from raylite.router.admin.matching import map_databases_concurrently, matching_databases, with_retries
 from raylite.router.cli.migrations import migrations
 from raylite.router.cli.migrations.migrations import Migration
 from raylite.router.client import api
@@ -28,7 +28,7 @@ class MigrationOutcome:
         pending_migrations: The migrations that the database is still known to lack. After an error, the first one has
             failed.
         warnings: One message for each skipped file.
-        changed_files: The applied migrations whose files have changed since.
+        files_changed_since_applied: The applied migrations whose files have changed since.
         error: The error that stopped the work on this database.
         was_database_deleted: Whether the database was deleted during the rollout, which is not a failure.
     """
@@ -37,7 +37,7 @@ class MigrationOutcome:
     applied_migrations: list[str] = field(default_factory=list)
     pending_migrations: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    changed_files: list[str] = field(default_factory=list)
+    files_changed_since_applied: list[str] = field(default_factory=list)
     error: Error | None = None
     was_database_deleted: bool = False
 
@@ -49,7 +49,7 @@ def roll_out_migrations(
 
     Without `apply`, only find the pending migrations.
     """
-    return map_databases(
+    return map_databases_concurrently(
         matching_databases(pattern), partial(_migrate_database, staged=staged, apply=apply), parallel
     )
 
@@ -59,11 +59,11 @@ async def _migrate_database(
 ) -> MigrationOutcome:
     outcome = MigrationOutcome(entry.name)
     try:
-        database = await api.open_catalogue_entry(entry)
+        database = await api.open_database_from_entry(entry)
         missing, outcome.warnings = await with_retries(
             partial(migrations.select_pending_migrations, database, staged)
         )
-        outcome.changed_files = await with_retries(
+        outcome.files_changed_since_applied = await with_retries(
             partial(migrations.select_changed_migrations, database, staged)
         )
         outcome.pending_migrations = [one.name for one in missing]

@@ -7,25 +7,25 @@ from typing import Final
 
 # C0 and C1 controls, line separators, bidirectional overrides, and surrogates, which no encoding can print.
 # Joiners and no-break spaces are ordinary parts of many languages and of emoji, so they are kept.
-_UNSAFE_CHARACTERS: Final = r"\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff"
-_UNSAFE_IN_VALUE: Final = re.compile(rf"[\x00-\x1f{_UNSAFE_CHARACTERS}]")
-_UNSAFE_IN_MESSAGE: Final = re.compile(rf"[\x00-\x09\x0b-\x1f{_UNSAFE_CHARACTERS}]")
-_UNSAFE_IN_JSON: Final = re.compile(f"[{_UNSAFE_CHARACTERS}]")
+_TERMINAL_UNSAFE_CHAR_RANGES: Final = r"\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff"
+_CONTROL_CHAR_REGEX: Final = re.compile(rf"[\x00-\x1f{_TERMINAL_UNSAFE_CHAR_RANGES}]")
+_NON_NEWLINE_CONTROL_CHAR_REGEX: Final = re.compile(rf"[\x00-\x09\x0b-\x1f{_TERMINAL_UNSAFE_CHAR_RANGES}]")
+_JSON_CONTROL_CHAR_REGEX: Final = re.compile(f"[{_TERMINAL_UNSAFE_CHAR_RANGES}]")
 
 
 def escape(text: str) -> str:
     """Return a value or name on one line, with control characters written as in a Python string."""
-    return _UNSAFE_IN_VALUE.sub(_backslash_escape, text)
+    return _CONTROL_CHAR_REGEX.sub(_backslash_escape, text)
 
 
-def escape_message(text: str) -> str:
+def escape_keeping_newlines(text: str) -> str:
     """Escape like `escape`, but keep the line breaks."""
-    return _UNSAFE_IN_MESSAGE.sub(_backslash_escape, text)
+    return _NON_NEWLINE_CONTROL_CHAR_REGEX.sub(_backslash_escape, text)
 
 
-def escape_json(document: str) -> str:
+def escape_json_for_terminal(document: str) -> str:
     """Escape the control characters that JSON allows in strings. The document's value does not change."""
-    return _UNSAFE_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
+    return _JSON_CONTROL_CHAR_REGEX.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
 
 
 def _backslash_escape(match: re.Match[str]) -> str:

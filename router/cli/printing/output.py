@@ -10,9 +10,9 @@ import msgspec
 from rich.text import Text
 
 from raylite.policies.errors import Error
-from raylite.router.cli.printing.escaping import escape, escape_json, escape_message
+from raylite.router.cli.printing.escaping import escape, escape_json_for_terminal, escape_keeping_newlines
 from raylite.router.cli.printing.progress import console, stderr_console
-from raylite.router.cli.printing.rendering import render
+from raylite.router.cli.printing.rendering import print_query_result
 from raylite.router.client.moments import describe_point_in_time, parse_bookmark_or_none
 
 _LABELS_BY_JSON_KEY: Final = {
@@ -33,7 +33,8 @@ _LABELS_BY_JSON_KEY: Final = {
 def print_error(error: Error) -> None:
     """Print an error on standard error."""
     stderr_console.print(
-        Text(type(error).__name__, "bold red") + Text(f": {escape_message(str(error))}", ""), soft_wrap=True
+        Text(type(error).__name__, "bold red") + Text(f": {escape_keeping_newlines(str(error))}", ""),
+        soft_wrap=True,
     )
 
 
@@ -42,7 +43,7 @@ def print_note(text: str) -> None:
     stderr_console.print(text, soft_wrap=True)
 
 
-def print_parsed_time(moment: str | None) -> None:
+def print_time_argument_as_utc(moment: str | None) -> None:
     """Print how a time argument was interpreted, in UTC, so that the user notices a missing time zone."""
     if moment is not None and parse_bookmark_or_none(moment) is None:
         print_note(f"Using the time {describe_point_in_time(moment)} (UTC).")
@@ -77,7 +78,7 @@ def format_value_for_display(value: object) -> str:
             return str(value)
 
 
-def print_names(what: str, found: Sequence[str], *, as_json: bool) -> None:
+def print_list_with_heading(what: str, found: Sequence[str], *, as_json: bool) -> None:
     """Print names under a heading, one on each line, or as JSON."""
     if as_json:
         print_json({what: list(found)})
@@ -95,7 +96,7 @@ def print_table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: s
     if as_json:
         print_json(rows)
     elif rows:
-        render(
+        print_query_result(
             [label_for_json_key(key) for key in rows[0]],
             ([*map(format_value_for_display, row.values())] for row in rows),
             console.file,
@@ -107,4 +108,4 @@ def print_table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: s
 def print_json(value: object) -> None:
     """Print an indented JSON document. Blobs are in base64."""
     encoded = msgspec.json.encode(value, enc_hook=lambda blob: base64.b64encode(blob).decode())
-    print(escape_json(msgspec.json.format(encoded, indent=2).decode()), file=console.file)
+    print(escape_json_for_terminal(msgspec.json.format(encoded, indent=2).decode()), file=console.file)

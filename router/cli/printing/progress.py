@@ -20,7 +20,7 @@ from rich.progress import (
     TimeElapsedColumn,
 )
 
-from raylite.router.cli.printing.escaping import escape, escape_message
+from raylite.router.cli.printing.escaping import escape, escape_keeping_newlines
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -40,7 +40,7 @@ class _PlainTextConsole(Console):
         super().__init__(stderr=stderr, markup=False, emoji=False, highlight=False)
 
     def render_str(self, text: str, **options: Any) -> Text:
-        return super().render_str(escape_message(text), **options)
+        return super().render_str(escape_keeping_newlines(text), **options)
 
     @property  # type: ignore[misc] # the size is never set
     def size(self) -> ConsoleDimensions:
@@ -64,7 +64,7 @@ def step_spinner(title: str) -> Generator[Callable[[str], None]]:
 
 
 @contextmanager
-def transfer_progress(title: str) -> Generator[Callable[[Step], None]]:
+def transfer_progress_bar(title: str) -> Generator[Callable[[Step], None]]:
     """Show a progress bar in bytes for each step of a transfer. Yield the function that reports progress."""
     columns = (
         SpinnerColumn(),

@@ -19,13 +19,13 @@ from typing import IO, Final
 from rich.cells import cell_len
 
 from raylite.policies.query import Value
-from raylite.router.cli.printing.escaping import escape, escape_json
+from raylite.router.cli.printing.escaping import escape, escape_json_for_terminal
 
 Row = Sequence[Value]
 
-WIDTH_SAMPLE_ROWS: Final = 1000
-WIDTH_SAMPLE_CHARACTERS: Final = 1 << 22
-"""The limit on the characters that are read to measure a table's column widths. `WIDTH_SAMPLE_ROWS` limits the rows."""
+MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS: Final = 1000
+MAX_CHARS_SAMPLED_FOR_COLUMN_WIDTHS: Final = 1 << 22
+"""The limit on the characters that are read to measure a table's column widths. `MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS` limits the rows."""
 _MAX_PADDED_COLUMN_WIDTH: Final = 80
 """The maximum column width in a pipe. Longer values overflow, so that one huge value does not pad every row."""
 _MIN_WRAPPED_COLUMN_WIDTH: Final = 12
@@ -41,20 +41,20 @@ class _RenderOptions:
     terminal_width: int | None
     """The width of the terminal, or None for a pipe or file."""
     null_text: str | None
-    separator: str
+    list_mode_separator: str
 
     def format_cells(self, row: Row) -> list[str]:
         if self.null_text is None:
             return [display_value(value) for value in row]
         return [self.null_text if value is None else display_value(value) for value in row]
 
-    def format_unescaped_value(self, value: Value) -> str:
+    def format_delimited_field(self, value: Value) -> str:
         if isinstance(value, str):
             return value if self.terminal_width is None else escape(value)
         return (self.null_text or "") if value is None else display_value(value)
 
 
-def render(
+def print_query_result(
     columns: Sequence[str],
     rows: Iterable[Row],
     file: IO[str],
@@ -96,7 +96,9 @@ def render(
             yield row
 
     try:
-        for line in _RENDERERS[mode](_RenderOptions(columns, headers, width, null, separator), counting()):
+        for line in _RENDERERS_BY_OUTPUT_MODE[mode](
+            _RenderOptions(columns, headers, width, null, separator), counting()
+        ):
             file.write(f"{line}\n")
     finally:
         file.flush()
@@ -139,7 +141,10 @@ def _sample_rows_for_widths(rows: Iterator[Row]) -> list[Row]:
     for row in rows:
         sample.append(row)
         characters += sum(len(value) for value in row if isinstance(value, str | bytes))
-        if len(sample) >= WIDTH_SAMPLE_ROWS or characters >= WIDTH_SAMPLE_CHARACTERS:
+        if (
+            len(sample) >= MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS
+            or characters >= MAX_CHARS_SAMPLED_FOR_COLUMN_WIDTHS
+        ):
             break
     return sample
 
@@ -211,15 +216,19 @@ def _render_line_mode(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[s
 
 def _render_list_mode(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     for row in chain([layout.columns] if layout.shows_headers else [], rows):
-        yield layout.separator.join(map(layout.format_unescaped_value, row))
+        yield layout.list_mode_separator.join(map(layout.format_delimited_field, row))
 
 
-_MARKDOWN_SYNTAX: Final = re.compile(r"[\\`*\[\]<&|~]|(?<![^\W_])_|_(?![^\W_])")
+_MARKDOWN_SPECIAL_CHAR_REGEX: Final = re.compile(r"[\\`*\[\]<&|~]|(?<![^\W_])_|_(?![^\W_])")
 
 
 def _render_markdown(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
     def line(cells: Iterable[str]) -> str:
-        return "| " + _COLUMN_SEPARATOR.join(_MARKDOWN_SYNTAX.sub(r"\\\g<0>", text) for text in cells) + " |"
+        return (
+            "| "
+            + _COLUMN_SEPARATOR.join(_MARKDOWN_SPECIAL_CHAR_REGEX.sub(r"\\\g<0>", text) for text in cells)
+            + " |"
+        )
 
     yield line(map(escape, layout.columns))
     yield line("---" for _ in layout.columns)
@@ -235,7 +244,7 @@ def _render_delimited(delimiter: str, layout: _RenderOptions, rows: Iterator[Row
     needs_quotes = re.compile(f'[{delimiter}"\r\n]').search
 
     def field(value: Value) -> str:
-        text = layout.format_unescaped_value(value)
+        text = layout.format_delimited_field(value)
         return '"' + text.replace('"', '""') + '"' if value == "" or needs_quotes(text) else text
 
     for row in chain([layout.columns] if layout.shows_headers else [], rows):
@@ -243,9 +252,13 @@ def _render_delimited(delimiter: str, layout: _RenderOptions, rows: Iterator[Row
 
 
 def _render_json_lines(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
-    keys = [f"{json_value(name)}: " for name in _deduplicate_column_names(layout.columns)]
+    keys = [f"{sqlite_value_to_json(name)}: " for name in _deduplicate_column_names(layout.columns)]
     for row in rows:
-        yield "{" + ", ".join(key + json_value(value) for key, value in zip(keys, row, strict=True)) + "}"
+        yield (
+            "{"
+            + ", ".join(key + sqlite_value_to_json(value) for key, value in zip(keys, row, strict=True))
+            + "}"
+        )
 
 
 def _render_json(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
@@ -260,10 +273,10 @@ def _render_json(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
 _encode_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 
-def json_value(value: Value) -> str:
+def sqlite_value_to_json(value: Value) -> str:
     """Return a value as exact JSON that is safe for a terminal. A blob is in base64."""
     if isinstance(value, str):
-        return escape_json(_encode_json(value))
+        return escape_json_for_terminal(_encode_json(value))
     if isinstance(value, bytes):
         return f'"{base64.b64encode(value).decode()}"'
     if isinstance(value, float) and math.isinf(value):
@@ -284,7 +297,7 @@ def _deduplicate_column_names(names: Sequence[str]) -> list[str]:
     return list(keys)
 
 
-_RENDERERS: Final[dict[str, Callable[[_RenderOptions, Iterator[Row]], Iterator[str]]]] = {
+_RENDERERS_BY_OUTPUT_MODE: Final[dict[str, Callable[[_RenderOptions, Iterator[Row]], Iterator[str]]]] = {
     "table": _render_table,
     "line": _render_line_mode,
     "list": _render_list_mode,

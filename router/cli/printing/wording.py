@@ -8,7 +8,7 @@ from typing import Final
 from raylite.policies.head import HeadStatus
 from raylite.policies.restarts import Restart, RestartCause
 
-ACTOR_COLUMN_HELP: Final = {
+ACTOR_TABLE_COLUMN_HELP: Final = {
     "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",
     "lag (ms)": "How far a replica is behind its primary. 0 if it has caught up.",
     "WAL (MB)": "The size of SQLite's write-ahead log on a primary or replica.",
@@ -25,7 +25,7 @@ def count_with_noun(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
-def printable_line(text: str) -> str:
+def to_printable_single_line(text: str) -> str:
     """Return text that a client sent, such as SQL, on one line.
 
     Control characters are escaped, so that a terminal does not obey them.
@@ -42,7 +42,7 @@ def describe_primary_placement(host: str, *, asleep: bool) -> str:
     return "hibernating" if asleep else host or "dedicated"
 
 
-def describe_missing_actor(actor: str, starting: Collection[str] = ()) -> str:
+def describe_unresponsive_actor(actor: str, starting: Collection[str] = ()) -> str:
     """Return the message for an actor that did not report its status.
 
     `starting` has the actors without a process yet.

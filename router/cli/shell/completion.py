@@ -19,7 +19,7 @@ from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.shell.dot_commands import COMMANDS, ArgumentKind, find_command
 from raylite.router.client.sync import Database
 
-NAME_LOOKUP_TIMEOUT_SECONDS: Final = 5.0
+COMPLETION_QUERY_TIMEOUT_SECONDS: Final = 5.0
 MAX_COMPLETION_NAMES: Final = 10_000
 MAX_TABLES_FOR_COLUMN_COMPLETION: Final = 16
 """The maximum number of a statement's tables whose columns are offered as completions."""
@@ -29,13 +29,13 @@ _STATEMENT_KEYWORDS: Final = (
     "ALTER", "ANALYZE", "BEGIN", "COMMIT", "CREATE", "DELETE", "DROP", "END", "EXPLAIN", "INSERT", "PRAGMA", "REINDEX",
     "RELEASE", "REPLACE", "ROLLBACK", "SAVEPOINT", "SELECT", "UPDATE", "VACUUM", "VALUES", "WITH",
 )  # fmt: skip
-_NAME_TOKEN_KINDS: Final = (TokenKind.WORD, TokenKind.QUOTED_NAME)
-_TABLES_SQL: Final = (
+_IDENTIFIER_TOKEN_KINDS: Final = (TokenKind.WORD, TokenKind.QUOTED_NAME)
+_TABLE_AND_VIEW_NAMES_SQL: Final = (
     "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') "
     f"AND {EXCLUDE_VECTOR_OBJECTS_SQL} ORDER BY name"
 )
-_COLUMNS_SQL: Final = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1"
-_ALL_COLUMNS_SQL: Final = f"""
+_COLUMN_NAMES_OF_TABLE_SQL: Final = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1"
+_COLUMN_NAMES_OF_ALL_TABLES_SQL: Final = f"""
     SELECT DISTINCT c.name FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c
     WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~'
     AND t.{EXCLUDE_VECTOR_OBJECTS_SQL} AND c.hidden != 1
@@ -75,37 +75,47 @@ class ShellCompleter(Completer):
         if operand is ArgumentKind.FILE:
             yield from PathCompleter(expanduser=True).get_completions(Document(word), event)
         elif operand is ArgumentKind.TABLE:
-            yield from _complete_names(self._fetch_completion_names(_TABLES_SQL), word, "table")
+            yield from _complete_identifiers(
+                self._fetch_completion_names(_TABLE_AND_VIEW_NAMES_SQL), word, "table"
+            )
         else:
             yield from (Completion(one, -len(word)) for one in operand if one.startswith(word))
 
     def _complete_sql(self, sql: str, cursor: int) -> Iterator[Completion]:
         last = next((one for one in tokens(sql, comments=True) if one.start < cursor <= one.end), None)
-        if last is not None and last.kind not in (*_NAME_TOKEN_KINDS, TokenKind.SYMBOL):
+        if last is not None and last.kind not in (*_IDENTIFIER_TOKEN_KINDS, TokenKind.SYMBOL):
             return
-        start = last.start if last is not None and last.kind in _NAME_TOKEN_KINDS else cursor
-        word, statement = sql[start:cursor], _statement_tokens_at(sql, start)
+        start = last.start if last is not None and last.kind in _IDENTIFIER_TOKEN_KINDS else cursor
+        word, statement = sql[start:cursor], _tokens_of_statement_at_offset(sql, start)
         before = [one.text for one in statement if one.start < start]
         if not before:
             yield from _complete_keywords(_STATEMENT_KEYWORDS, word)
             return
-        tables = self._fetch_completion_names(_TABLES_SQL)
+        tables = self._fetch_completion_names(_TABLE_AND_VIEW_NAMES_SQL)
         used = _tables_named_in_statement([one for one in statement if one.start != start], tables)
         if before[-1].upper() in _KEYWORDS_BEFORE_TABLE or "".join(before[-2:]).lower() == "main.":
-            yield from _complete_names(tables, word, "table")
+            yield from _complete_identifiers(tables, word, "table")
         elif before[-1] == ".":
             if table := used.get(_unquote_name("".join(before[-2:-1])).lower()):
-                yield from _complete_names(self._fetch_completion_names(_COLUMNS_SQL, table), word, "column")
+                yield from _complete_identifiers(
+                    self._fetch_completion_names(_COLUMN_NAMES_OF_TABLE_SQL, table), word, "column"
+                )
         else:
             named = list(dict.fromkeys(used.values()))[:MAX_TABLES_FOR_COLUMN_COMPLETION]
-            columns = [name for table in named for name in self._fetch_completion_names(_COLUMNS_SQL, table)]
-            yield from _complete_names(
-                dict.fromkeys(columns) if named else self._fetch_completion_names(_ALL_COLUMNS_SQL),
+            columns = [
+                name
+                for table in named
+                for name in self._fetch_completion_names(_COLUMN_NAMES_OF_TABLE_SQL, table)
+            ]
+            yield from _complete_identifiers(
+                dict.fromkeys(columns)
+                if named
+                else self._fetch_completion_names(_COLUMN_NAMES_OF_ALL_TABLES_SQL),
                 word,
                 "column",
             )
             if word:
-                yield from _complete_names(tables, word, "table")
+                yield from _complete_identifiers(tables, word, "table")
                 yield from _complete_keywords(sorted(apsw.keywords), word)
 
     def _fetch_completion_names(self, sql: str, *parameters: str) -> list[str]:
@@ -119,12 +129,12 @@ class ShellCompleter(Completer):
                 .prepare(InternalSqlText(f"{sql} LIMIT {MAX_COMPLETION_NAMES}"))
                 .bind(*parameters)
             )
-            return [str(name) for (name,) in statement.raw(timeout=NAME_LOOKUP_TIMEOUT_SECONDS)]
+            return [str(name) for (name,) in statement.raw(timeout=COMPLETION_QUERY_TIMEOUT_SECONDS)]
         except Error:
             return []
 
 
-def _statement_tokens_at(sql: str, offset: int) -> list[Token]:
+def _tokens_of_statement_at_offset(sql: str, offset: int) -> list[Token]:
     """Return the tokens of the SQL statement that contains the character at `offset`."""
     found: list[Token] = []
     for token in tokens(sql):
@@ -140,7 +150,9 @@ def _statement_tokens_at(sql: str, offset: int) -> list[Token]:
 def _tables_named_in_statement(statement: Sequence[Token], tables: Iterable[str]) -> dict[str, str]:
     """Return the tables that a statement names, by their lower-case names and aliases."""
     known = {table.lower(): table for table in tables}
-    words = [_unquote_name(one.text).lower() if one.kind in _NAME_TOKEN_KINDS else "" for one in statement]
+    words = [
+        _unquote_name(one.text).lower() if one.kind in _IDENTIFIER_TOKEN_KINDS else "" for one in statement
+    ]
     used: dict[str, str] = {}
     for word, following in pairwise([*(word for word in words if word != "as"), ""]):
         if word and word in known:
@@ -150,7 +162,7 @@ def _tables_named_in_statement(statement: Sequence[Token], tables: Iterable[str]
     return used
 
 
-def _complete_names(names: Iterable[str], word: str, kind: str) -> Iterator[Completion]:
+def _complete_identifiers(names: Iterable[str], word: str, kind: str) -> Iterator[Completion]:
     prefix = _unquote_name(word).lower()
     for name in names:
         if name.lower().startswith(prefix):

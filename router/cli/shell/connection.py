@@ -38,7 +38,7 @@ class InterruptOutcome(enum.Enum):
     CANCELLED = "Cancelled."
     ROLLED_BACK = "Cancelled. The statement changed nothing."
     COMMITTED = "The statement finished before it could be cancelled. Its changes were committed."
-    FINISHED = "The statement had already finished. Only its output was cancelled."
+    ONLY_OUTPUT_CANCELLED = "The statement had already finished. Only its output was cancelled."
     UNKNOWN = "Interrupted. The write may or may not have been committed. Check before you run it again."
 
 
@@ -70,12 +70,12 @@ class ShellConnection:
             return TransactionState.NONE
         return (
             TransactionState.LOST
-            if self.transaction_lost_error or self.seconds_until_rollback <= 0
+            if self.transaction_lost_error or self.seconds_until_automatic_rollback <= 0
             else TransactionState.OPEN
         )
 
     @property
-    def seconds_until_rollback(self) -> float:
+    def seconds_until_automatic_rollback(self) -> float:
         """The time until the primary rolls the open transaction back, if no further statement runs."""
         config = self._session_query_executor.config
         idle_until = self._idle_since + config.transaction_idle_seconds
@@ -84,12 +84,12 @@ class ShellConnection:
         )
 
     @property
-    def timeout(self) -> float:
+    def statement_timeout_seconds(self) -> float:
         """The time limit for each statement, in seconds."""
         return self._connection.timeout
 
-    @timeout.setter
-    def timeout(self, seconds: float) -> None:
+    @statement_timeout_seconds.setter
+    def statement_timeout_seconds(self, seconds: float) -> None:
         self._connection.timeout = min(
             max(seconds, 1.0), self._session_query_executor.config.max_query_seconds
         )
@@ -114,7 +114,7 @@ class ShellConnection:
                 with (
                     nullcontext()
                     if keyword in _NON_WRITING_KEYWORDS
-                    else self.record_outcome_on_interrupt(InterruptOutcome.FINISHED)
+                    else self.record_outcome_on_interrupt(InterruptOutcome.ONLY_OUTPUT_CANCELLED)
                 ):
                     yield cursor
         except dbapi_errors.Error as error:

@@ -23,7 +23,7 @@ from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.policies.sql.tokens import statement_end
 from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.printing.progress import transfer_progress
+from raylite.router.cli.printing.progress import transfer_progress_bar
 from raylite.router.cli.printing.rendering import OUTPUT_MODES
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.shell import printer
@@ -31,16 +31,24 @@ from raylite.router.cli.shell.connection import InterruptOutcome, ShellConnectio
 from raylite.router.cli.shell.script import read_lines
 from raylite.router.client import api
 from raylite.router.client.sync import Database
-from raylite.router.features.files.transfer.input_files import read_utf8
+from raylite.router.features.files.transfer.input_files import read_sql_as_utf8
 
 CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., None])
 
-_LINE_WIDTH: Final = 80
-_ON_WORDS: Final = ("on", "yes", "true", "1")
-_OFF_WORDS: Final = ("off", "no", "false", "0")
+_OUTPUT_WRAP_WIDTH: Final = 80
+_WORDS_MEANING_ON: Final = ("on", "yes", "true", "1")
+_WORDS_MEANING_OFF: Final = ("off", "no", "false", "0")
 _ON_OFF_COMPLETIONS: Final = ("on", "off")
-_MODE_ALIASES: Final = {"box": "table", "qbox": "table", "column": "table", "columns": "table", "tabs": "tsv"}
-_USER_OBJECT_CONDITION_SQL: Final = f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {EXCLUDE_VECTOR_OBJECTS_SQL}"
+_OUTPUT_MODE_ALIASES: Final = {
+    "box": "table",
+    "qbox": "table",
+    "column": "table",
+    "columns": "table",
+    "tabs": "tsv",
+}
+_EXCLUDE_INTERNAL_OBJECTS_SQL: Final = (
+    f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {EXCLUDE_VECTOR_OBJECTS_SQL}"
+)
 
 
 class ShellState(Protocol):
@@ -151,9 +159,9 @@ def _list_tables(shell: ShellState, pattern: str = "%") -> None:
     """
     sql = (
         "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND "
-        f"{_USER_OBJECT_CONDITION_SQL} AND name LIKE ?"
+        f"{_EXCLUDE_INTERNAL_OBJECTS_SQL} AND name LIKE ?"
     )
-    _print_names(
+    _print_names_in_columns(
         shell, [str(name) for (name,) in shell.connection.fetch_rows(f"{sql} ORDER BY name", pattern)]
     )
 
@@ -165,7 +173,7 @@ def _show_schema(shell: ShellState, pattern: str = "%") -> None:
     PATTERN is a LIKE pattern. A table is shown with its indexes and triggers.
     """
     sql = (
-        f"SELECT sql FROM sqlite_schema WHERE {_USER_OBJECT_CONDITION_SQL} AND "
+        f"SELECT sql FROM sqlite_schema WHERE {_EXCLUDE_INTERNAL_OBJECTS_SQL} AND "
         "(tbl_name LIKE ?1 OR name LIKE ?1) ORDER BY rowid"
     )
     for text in [str(row[0]) for row in shell.connection.fetch_rows(sql, pattern)]:
@@ -184,29 +192,29 @@ def _list_indexes(shell: ShellState, pattern: str = "%") -> None:
         "SELECT name FROM sqlite_schema WHERE type = 'index' AND "
         f"{EXCLUDE_VECTOR_OBJECTS_SQL} AND tbl_name LIKE ? ORDER BY name"
     )
-    _print_names(shell, [str(name) for (name,) in shell.connection.fetch_rows(sql, pattern)])
+    _print_names_in_columns(shell, [str(name) for (name,) in shell.connection.fetch_rows(sql, pattern)])
 
 
 @_register_command(".databases")
 def _list_databases(shell: ShellState) -> None:
     """List the databases."""
-    _print_names(shell, api.list_databases())
+    _print_names_in_columns(shell, api.list_databases())
 
 
 @_register_command(".open NAME")
 def _open_database(shell: ShellState, name: str) -> None:
     """Switch to another database."""
-    _database_outside_transaction(shell, ".open")
+    _database_or_raise_if_in_transaction(shell, ".open")
     previous = shell.connection
     shell.connection = ShellConnection(api.connect(name))
-    shell.connection.timeout = previous.timeout
+    shell.connection.statement_timeout_seconds = previous.statement_timeout_seconds
 
 
-def _print_names(shell: ShellState, names: Sequence[str]) -> None:
+def _print_names_in_columns(shell: ShellState, names: Sequence[str]) -> None:
     """Print names in columns for a terminal, and one on each line otherwise."""
     shown = [escape(name) for name in names]
     width = max(map(cell_len, shown), default=0) + 2
-    columns = max(1, _LINE_WIDTH // width) if shell.output.is_terminal else 1
+    columns = max(1, _OUTPUT_WRAP_WIDTH // width) if shell.output.is_terminal else 1
     height = max(1, -(-len(shown) // columns))
     rows = zip_longest(*(shown[top : top + height] for top in range(0, len(shown), height)), fillvalue="")
     lines = ("".join(name + " " * (width - cell_len(name)) for name in row).rstrip() for row in rows)
@@ -222,7 +230,7 @@ def _run_script_file(shell: ShellState, file: str) -> None:
 
     The statements run as if you had typed them. To apply a dump, use .import, which is atomic and much faster.
     """
-    script = read_utf8(_parse_file_path(file), limits.SCRIPT_BYTES)
+    script = read_sql_as_utf8(_parse_file_path(file), limits.SCRIPT_BYTES)
     shell.run_script(read_lines(io.BytesIO(script)), file)
 
 
@@ -240,11 +248,11 @@ def _import_file(shell: ShellState, *arguments: str) -> None:
     has_options = len(operands) < len(arguments)
     if len(operands) not in ((2,) if has_options else (1, 2)) or any(one.startswith("-") for one in operands):
         raise _usage_error(".import")
-    database, path = _database_outside_transaction(shell, ".import"), _parse_file_path(operands[0])
+    database, path = _database_or_raise_if_in_transaction(shell, ".import"), _parse_file_path(operands[0])
     notes: Sequence[str] = ()
     with (
         shell.connection.record_outcome_on_interrupt(InterruptOutcome.UNKNOWN),
-        transfer_progress("Importing") as progress,
+        transfer_progress_bar("Importing") as progress,
     ):
         if len(operands) == 1:
             imported = database.import_file(path, progress=progress)
@@ -263,10 +271,10 @@ def _import_file(shell: ShellState, *arguments: str) -> None:
 @_register_command(".dump [TABLE]...", ArgumentKind.TABLE)
 def _dump_sql(shell: ShellState, *tables: str) -> None:
     """Print the database or some tables as SQL."""
-    database = _database_outside_transaction(shell, ".dump")
+    database = _database_or_raise_if_in_transaction(shell, ".dump")
     with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
         path = Path(folder, "dump.sql")
-        with transfer_progress(f"Exporting {database.name}") as progress:
+        with transfer_progress_bar(f"Exporting {database.name}") as progress:
             database.export(path, tables=tables, progress=progress)
         with path.open(encoding="utf-8", newline="") as dump:
             while lines := dump.readlines(1 << 16):
@@ -276,8 +284,8 @@ def _dump_sql(shell: ShellState, *tables: str) -> None:
 @_register_command(".backup FILE", ArgumentKind.FILE)
 def _save_sqlite_file(shell: ShellState, file: str) -> None:
     """Save the database as a SQLite file."""
-    database = _database_outside_transaction(shell, ".backup")
-    with transfer_progress(f"Exporting {database.name}") as progress:
+    database = _database_or_raise_if_in_transaction(shell, ".backup")
+    with transfer_progress_bar(f"Exporting {database.name}") as progress:
         database.export(_parse_file_path(file), kind="sqlite", progress=progress)
 
 
@@ -307,7 +315,7 @@ def _parse_file_path(file: str) -> Path:
     return Path(os.path.expanduser(file))
 
 
-def _database_outside_transaction(shell: ShellState, name: str) -> Database:
+def _database_or_raise_if_in_transaction(shell: ShellState, name: str) -> Database:
     """Return the shell's database, or raise `NotAllowed` if the shell is in a transaction.
 
     The dot command `name` would otherwise miss the transaction's writes, or wait for the transaction.
@@ -323,7 +331,7 @@ def _database_outside_transaction(shell: ShellState, name: str) -> Database:
 @_register_command(".mode [MODE]", tuple(OUTPUT_MODES))
 def _set_output_mode(shell: ShellState, mode: str = "") -> None:
     """Set or show the format of results."""
-    wanted = _MODE_ALIASES.get(mode, mode)
+    wanted = _OUTPUT_MODE_ALIASES.get(mode, mode)
     if not mode:
         shell.output.print_text(f"{shell.output.output_mode}\n")
     elif wanted in OUTPUT_MODES:
@@ -333,7 +341,7 @@ def _set_output_mode(shell: ShellState, mode: str = "") -> None:
 
 
 @_register_command(".headers on|off", _ON_OFF_COMPLETIONS)
-def _set_headers(shell: ShellState, switch: str) -> None:
+def _set_column_header_display(shell: ShellState, switch: str) -> None:
     """Print the column names above results."""
     shell.output.shows_headers = _parse_on_off(switch, ".headers")
 
@@ -345,7 +353,7 @@ def _set_null_text(shell: ShellState, text: str) -> None:
 
 
 @_register_command(".separator TEXT")
-def _set_separator(shell: ShellState, text: str) -> None:
+def _set_column_separator(shell: ShellState, text: str) -> None:
     """Set the separator of values in the mode list."""
     shell.output.separator = text.replace("\\t", "\t")
 
@@ -357,7 +365,7 @@ def _set_row_count_display(shell: ShellState, switch: str) -> None:
 
 
 @_register_command(".timer on|off", _ON_OFF_COMPLETIONS)
-def _set_timer(shell: ShellState, switch: str) -> None:
+def _set_run_time_display(shell: ShellState, switch: str) -> None:
     """Show how long each statement took."""
     shell.shows_run_time = _parse_on_off(switch, ".timer")
 
@@ -370,7 +378,7 @@ def _set_statement_timeout(shell: ShellState, milliseconds: str) -> None:
     """
     if not milliseconds.isdecimal():
         raise _usage_error(".timeout")
-    shell.connection.timeout = float(milliseconds) / 1000
+    shell.connection.statement_timeout_seconds = float(milliseconds) / 1000
 
 
 @_register_command(".bail on|off", _ON_OFF_COMPLETIONS)
@@ -380,9 +388,9 @@ def _set_stop_on_error(shell: ShellState, switch: str) -> None:
 
 
 def _parse_on_off(switch: str, name: str) -> bool:
-    if switch.lower() not in (*_ON_WORDS, *_OFF_WORDS):
+    if switch.lower() not in (*_WORDS_MEANING_ON, *_WORDS_MEANING_OFF):
         raise _usage_error(name)
-    return switch.lower() in _ON_WORDS
+    return switch.lower() in _WORDS_MEANING_ON
 
 
 # The shell itself
@@ -404,12 +412,14 @@ def _show_help(shell: ShellState, name: str = "") -> None:
     else:
         command = find_command(f".{name.removeprefix('.')}")
         paragraphs = command.description.split("\n\n")
-        lines = [command.usage, *(f"\n{textwrap.fill(one, _LINE_WIDTH - 1)}" for one in paragraphs)]
+        lines = [command.usage, *(f"\n{textwrap.fill(one, _OUTPUT_WRAP_WIDTH - 1)}" for one in paragraphs)]
         if command.function is _set_output_mode:
             lines.append("")
             for mode, description in OUTPUT_MODES.items():
                 lines.append(
-                    textwrap.fill(f"{mode:10}{description}", _LINE_WIDTH - 1, subsequent_indent=" " * 10)
+                    textwrap.fill(
+                        f"{mode:10}{description}", _OUTPUT_WRAP_WIDTH - 1, subsequent_indent=" " * 10
+                    )
                 )
     shell.output.print_text("".join(f"{line}\n" for line in lines))
 

@@ -17,7 +17,7 @@ from prompt_toolkit.history import History
 MAX_HISTORY_ENTRIES: Final = 1000
 MAX_ENTRY_CHARACTERS: Final = 20_000
 """The length of the longest entry that is saved in the history."""
-_OWNER_ONLY_MODE: Final = 0o600
+_OWNER_ONLY_FILE_PERMISSIONS: Final = 0o600
 
 
 def history_path() -> Path | None:
@@ -44,7 +44,7 @@ class OwnerOnlyHistoryFile(History):
             try:
                 self._loaded_entries = _load_history(path)
             except OSError as error:
-                self._stop_saving(error)
+                self._warn_and_stop_saving_history(error)
 
     def load_history_strings(self) -> Iterable[str]:
         """Return the input history of earlier shell sessions, newest first."""
@@ -58,9 +58,9 @@ class OwnerOnlyHistoryFile(History):
             with open(self._path, "ab", opener=_open_owner_only) as file:
                 file.write(f"{json.dumps(string)}\n".encode())
         except OSError as error:
-            self._stop_saving(error)
+            self._warn_and_stop_saving_history(error)
 
-    def _stop_saving(self, error: OSError) -> None:
+    def _warn_and_stop_saving_history(self, error: OSError) -> None:
         self._print_warning(
             f"Warning: the history is not saved, because {self._path} cannot be used: {error.strerror}."
         )
@@ -68,10 +68,10 @@ class OwnerOnlyHistoryFile(History):
 
 
 def _open_owner_only(path: str | Path, flags: int) -> int:
-    descriptor = os.open(path, flags, _OWNER_ONLY_MODE)
+    descriptor = os.open(path, flags, _OWNER_ONLY_FILE_PERMISSIONS)
     try:
         if stat.S_ISREG(os.fstat(descriptor).st_mode):  # the path may be /dev/null
-            os.fchmod(descriptor, _OWNER_ONLY_MODE)
+            os.fchmod(descriptor, _OWNER_ONLY_FILE_PERMISSIONS)
     except OSError:
         os.close(descriptor)
         raise

@@ -18,13 +18,13 @@ from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.shell import dot_commands, printer
 from raylite.router.cli.shell.connection import ShellConnection, TransactionState
 from raylite.router.cli.shell.printer import Printer
-from raylite.router.cli.shell.script import ScriptEntry, split_at_line_feeds, split_script
+from raylite.router.cli.shell.script import StatementOrDotCommand, split_at_line_feeds, split_script
 
 EXIT_INTERRUPTED: Final = 130
 """The exit status of a script after Ctrl-C, as shells report a process that SIGINT has ended."""
-MAX_SCRIPT_DEPTH: Final = 25
+MAX_SCRIPT_NESTING_DEPTH: Final = 25
 _ROWS_PER_FETCH: Final = 100
-_ERROR_CONTEXT_CHARACTERS: Final = 35
+_SQL_CHARACTERS_SHOWN_AROUND_ERROR: Final = 35
 """The length of the SQL that is shown on each side of a syntax error."""
 
 
@@ -47,7 +47,7 @@ class ShellInterpreter:
         self.connection, self.output, self._is_interactive = connection, output, is_interactive
         self.exit_status, self.has_quit = 0, False
         self.stops_on_error, self.shows_row_counts, self.shows_run_time = True, is_interactive, False
-        self._script_depth = 0
+        self._script_nesting_depth = 0
 
     def run(self, lines: Iterable[str], source: str = "") -> None:
         """Run the user's input, and report errors and Ctrl-C. `source` names the input in messages."""
@@ -59,8 +59,8 @@ class ShellInterpreter:
                 printer.print_note("No later statement was run.")
         except KeyboardInterrupt:
             self.has_quit = not self._is_interactive
-            self._set_failure_status(EXIT_INTERRUPTED)
-            printer.start_line_after_interrupt()
+            self._set_failure_exit_status(EXIT_INTERRUPTED)
+            printer.print_newline_after_ctrl_c()
             was_lost = self.connection.transaction_lost_error is not None
             printer.warn(self.connection.await_cancellation().value)
             self._report_lost_transaction(was_known=was_lost)
@@ -72,11 +72,11 @@ class ShellInterpreter:
 
     def run_script(self, lines: Iterable[str], source: str) -> None:
         """Run the statements and dot commands of a script. Scripts can be nested with `.read`."""
-        if self._script_depth > MAX_SCRIPT_DEPTH:
+        if self._script_nesting_depth > MAX_SCRIPT_NESTING_DEPTH:
             raise ParameterError(
-                f"more than {MAX_SCRIPT_DEPTH} files are nested", "Check whether a file reads itself."
+                f"more than {MAX_SCRIPT_NESTING_DEPTH} files are nested", "Check whether a file reads itself."
             )
-        self._script_depth += 1
+        self._script_nesting_depth += 1
         try:
             for entry in split_script(lines):
                 if not self._run_statement_or_command(entry, source) and self.stops_on_error:
@@ -90,7 +90,7 @@ class ShellInterpreter:
             if self.stops_on_error:
                 raise _ScriptStopped(source) from None
         finally:
-            self._script_depth -= 1
+            self._script_nesting_depth -= 1
 
     def close(self) -> None:
         """Roll back an open transaction, which is an error in a script, and close the output file."""
@@ -101,9 +101,9 @@ class ShellInterpreter:
             printer.warn(
                 "The transaction had no COMMIT, so it was rolled back. None of its writes were applied."
             )
-            self._set_failure_status(EXIT_INVALID_REQUEST)
+            self._set_failure_exit_status(EXIT_INVALID_REQUEST)
 
-    def _run_statement_or_command(self, entry: ScriptEntry, source: str) -> bool:
+    def _run_statement_or_command(self, entry: StatementOrDotCommand, source: str) -> bool:
         """Run a statement or dot command, and return whether it succeeded."""
         was_lost = self.connection.transaction_lost_error is not None
         try:
@@ -139,8 +139,10 @@ class ShellInterpreter:
         if facts:
             printer.print_note(f"({', '.join(facts)})")
 
-    def _report_error(self, error: Error | OSError, heading: str, entry: ScriptEntry | None = None) -> None:
-        self._set_failure_status(EXIT_INVALID_REQUEST if isinstance(error, Invalid) else EXIT_FAILED)
+    def _report_error(
+        self, error: Error | OSError, heading: str, entry: StatementOrDotCommand | None = None
+    ) -> None:
+        self._set_failure_exit_status(EXIT_INVALID_REQUEST if isinstance(error, Invalid) else EXIT_FAILED)
         if isinstance(error, OSError):
             subject = f"{error.filename}: " if error.filename else ""
             printer.print_error(f"{heading}: {subject}{error.strerror or error}")
@@ -163,7 +165,7 @@ class ShellInterpreter:
             advice = "Enter ROLLBACK; and then run the whole transaction again."
         return f"The transaction was rolled back ({loss.reason}). {loss.outcome} {advice}"
 
-    def _set_failure_status(self, status: int) -> None:
+    def _set_failure_exit_status(self, status: int) -> None:
         if not self._is_interactive:
             self.exit_status = self.exit_status or status
 
@@ -173,8 +175,8 @@ def _format_error_position(sql: str, offset: int) -> str:
     if offset < 0:
         return ""
     before = sql.encode(errors="replace")[:offset].decode(errors="ignore")
-    left = escape(before.rpartition("\n")[2][-_ERROR_CONTEXT_CHARACTERS:].replace("\t", " "))
+    left = escape(before.rpartition("\n")[2][-_SQL_CHARACTERS_SHOWN_AROUND_ERROR:].replace("\t", " "))
     right = escape(
-        sql[len(before) :].partition("\n")[0][:_ERROR_CONTEXT_CHARACTERS].rstrip().replace("\t", " ")
+        sql[len(before) :].partition("\n")[0][:_SQL_CHARACTERS_SHOWN_AROUND_ERROR].rstrip().replace("\t", " ")
     )
     return f"\n  {left}{right}\n  {' ' * cell_len(left)}^"

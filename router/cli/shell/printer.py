@@ -12,8 +12,8 @@ from typing import IO
 
 import click
 
-from raylite.router.cli.printing.escaping import escape_message
-from raylite.router.cli.printing.rendering import Row, render
+from raylite.router.cli.printing.escaping import escape_keeping_newlines
+from raylite.router.cli.printing.rendering import Row, print_query_result
 
 
 class Printer:
@@ -27,7 +27,7 @@ class Printer:
     """
 
     def __init__(self, stdout: IO[str], mode: str) -> None:
-        self._stdout = self._file = stdout
+        self._stdout = self._output_file = stdout
         self.output_mode, self.shows_headers = mode, True
         self._is_one_time_redirect = self._has_printed_since_redirect = False
         self.null_text: str | None = None
@@ -36,15 +36,15 @@ class Printer:
     @property
     def is_terminal(self) -> bool:
         """Whether the results go to a terminal."""
-        return self._file.isatty()
+        return self._output_file.isatty()
 
     def rows(self, columns: Sequence[str], rows: Iterable[Row]) -> int:
         """Print rows as they arrive, and return their number."""
         self._has_printed_since_redirect |= bool(columns)
-        return render(
+        return print_query_result(
             columns,
             rows,
-            self._file,
+            self._output_file,
             self.output_mode,
             headers=self.shows_headers,
             null=self.null_text,
@@ -54,8 +54,8 @@ class Printer:
     def print_text(self, text: str) -> None:
         """Print text such as SQL. Only a terminal gets control characters escaped, so that a file stays valid SQL."""
         self._has_printed_since_redirect = True
-        self._file.write(_escape_for_terminal(text) if self.is_terminal else text)
-        self._file.flush()
+        self._output_file.write(_escape_for_terminal(text) if self.is_terminal else text)
+        self._output_file.flush()
 
     def redirect_output(self, path: Path | None, *, once: bool = False) -> None:
         """Send the results to a new file, or to standard output if the path is None.
@@ -65,7 +65,7 @@ class Printer:
         file = self._stdout
         if path is not None:
             file = path.open("w", encoding="utf-8", errors="backslashreplace", newline="")
-        previous, self._file = self._file, file
+        previous, self._output_file = self._output_file, file
         self._is_one_time_redirect, self._has_printed_since_redirect = once, False
         if previous is not self._stdout:
             with suppress(OSError):  # every write was flushed, so its failure has been reported
@@ -95,7 +95,7 @@ def print_error(text: str, excerpt: str = "") -> None:
     )
 
 
-def start_line_after_interrupt() -> None:
+def print_newline_after_ctrl_c() -> None:
     """Start a new line after a terminal has echoed "^C"."""
     if sys.stderr.isatty():
         click.echo(err=True)
@@ -111,4 +111,4 @@ def _wrap_message(text: str) -> str:
 
 
 def _escape_for_terminal(text: str) -> str:
-    return escape_message(text.replace("\r\n", "\n").replace("\t", "    "))
+    return escape_keeping_newlines(text.replace("\r\n", "\n").replace("\t", "    "))

@@ -12,11 +12,11 @@ from raylite.policies.sql.tokens import TokenKind, is_empty_sql, statement_end, 
 
 _POSSIBLE_STATEMENT_END_PATTERN: Final = re.compile(r";\s*+(?:--|/\*|\Z)")
 """Matches a line that may end a statement. Other lines are not parsed, so a long statement is not rescanned."""
-_TEXT_AFTER_CARRIAGE_RETURN: Final = re.compile(r"\r[ \t]*+\S", re.ASCII)
-_USE_IMPORT_ADVICE: Final = "`raylite import` reads large files, SQLite files, gzip and UTF-16."
+_TEXT_AFTER_CARRIAGE_RETURN_REGEX: Final = re.compile(r"\r[ \t]*+\S", re.ASCII)
+_IMPORT_COMMAND_SUGGESTION: Final = "`raylite import` reads large files, SQLite files, gzip and UTF-16."
 
 
-class ScriptEntry(NamedTuple):
+class StatementOrDotCommand(NamedTuple):
     """One SQL statement or dot command of the shell's input.
 
     Attributes:
@@ -32,7 +32,7 @@ class ScriptEntry(NamedTuple):
     is_complete: bool = True
 
 
-def split_script(lines: Iterable[str]) -> Iterator[ScriptEntry]:
+def split_script(lines: Iterable[str]) -> Iterator[StatementOrDotCommand]:
     """Yield the SQL statements and dot commands in `lines`, which must include their line endings.
 
     A dot command is recognized only on a line between statements.
@@ -46,10 +46,10 @@ def split_script(lines: Iterable[str]) -> Iterator[ScriptEntry]:
         if not pending:
             first = number
             if line.lstrip().startswith("."):
-                yield ScriptEntry(line.strip(), number, is_dot_command=True)
+                yield StatementOrDotCommand(line.strip(), number, is_dot_command=True)
                 continue
         pending += line
-        if _TEXT_AFTER_CARRIAGE_RETURN.search(line):
+        if _TEXT_AFTER_CARRIAGE_RETURN_REGEX.search(line):
             _reject_comments_ending_in_cr(pending, number)
         if _POSSIBLE_STATEMENT_END_PATTERN.search(line) or len(pending) > limits.SQL_BYTES:
             pending, first = yield from _split_off_complete_statements(pending, first)
@@ -65,7 +65,7 @@ def split_script(lines: Iterable[str]) -> Iterator[ScriptEntry]:
             pending = ""
     pending, first = yield from _split_off_complete_statements(pending, first)
     if pending:
-        yield _statement_entry(pending, first)._replace(is_complete=False)
+        yield _statement_with_line_number(pending, first)._replace(is_complete=False)
 
 
 def read_lines(file: IO[bytes]) -> Iterator[str]:
@@ -77,16 +77,16 @@ def read_lines(file: IO[bytes]) -> Iterator[str]:
     for number, data in enumerate(iter(lambda: file.readline(limits.SCRIPT_BYTES + 1), b""), 1):
         if len(data) > limits.SCRIPT_BYTES:
             raise ParameterError(
-                f"line {number} is longer than {limits.SCRIPT_BYTES:,} bytes", _USE_IMPORT_ADVICE
+                f"line {number} is longer than {limits.SCRIPT_BYTES:,} bytes", _IMPORT_COMMAND_SUGGESTION
             )
         try:
             line = data.decode("utf-8-sig" if number == 1 else "utf-8")
         except UnicodeDecodeError:
-            raise ParameterError(f"line {number} is not UTF-8 text", _USE_IMPORT_ADVICE) from None
+            raise ParameterError(f"line {number} is not UTF-8 text", _IMPORT_COMMAND_SUGGESTION) from None
         yield line
 
 
-def is_complete(text: str) -> bool:
+def is_input_ready_to_run(text: str) -> bool:
     """Return whether the text ends outside any statement or comment, so that the shell can run it."""
     try:
         return all(entry.is_complete for entry in split_script(split_at_line_feeds(text)))
@@ -99,12 +99,14 @@ def split_at_line_feeds(text: str) -> list[str]:
     return re.findall(r"[^\n]*\n|[^\n]+", text)
 
 
-def _split_off_complete_statements(sql: str, line: int) -> Generator[ScriptEntry, None, tuple[str, int]]:
+def _split_off_complete_statements(
+    sql: str, line: int
+) -> Generator[StatementOrDotCommand, None, tuple[str, int]]:
     """Yield the complete statements of `sql`, which starts at `line`. Return the remaining text and its line number."""
     start = 0
     while (end := statement_end(sql, start)) is not None:
         if not is_empty_sql(statement := sql[start:end]):
-            yield _statement_entry(statement, line)
+            yield _statement_with_line_number(statement, line)
         line += statement.count("\n")
         start = end
     return sql[start:], line
@@ -113,13 +115,13 @@ def _split_off_complete_statements(sql: str, line: int) -> Generator[ScriptEntry
 def _reject_comments_ending_in_cr(sql: str, line: int) -> None:
     """Reject a `--` comment that hides the lines after it. SQLite ends such a comment only at a line feed."""
     comments = (comment.text for comment in tokens_of_kinds(sql, TokenKind.COMMENT))
-    if any(text.startswith("--") and _TEXT_AFTER_CARRIAGE_RETURN.search(text) for text in comments):
+    if any(text.startswith("--") and _TEXT_AFTER_CARRIAGE_RETURN_REGEX.search(text) for text in comments):
         raise ParameterError(
             f"line {line} has a comment that ends in a bare carriage return",
             "Convert the line ends to LF or CRLF.",
         )
 
 
-def _statement_entry(sql: str, line: int) -> ScriptEntry:
+def _statement_with_line_number(sql: str, line: int) -> StatementOrDotCommand:
     start = next((token.start for token in tokens(sql)), 0)
-    return ScriptEntry(sql[start:], line + sql.count("\n", 0, start))
+    return StatementOrDotCommand(sql[start:], line + sql.count("\n", 0, start))

@@ -22,7 +22,7 @@ from raylite.router.cli.shell.completion import ShellCompleter
 from raylite.router.cli.shell.connection import TransactionState
 from raylite.router.cli.shell.history import OwnerOnlyHistoryFile, history_path
 from raylite.router.cli.shell.interpreter import ShellInterpreter
-from raylite.router.cli.shell.script import is_complete
+from raylite.router.cli.shell.script import is_input_ready_to_run
 
 _PROMPT_MARKS_BY_TRANSACTION_STATE: Final = {
     TransactionState.NONE: "",
@@ -72,7 +72,7 @@ def run_prompt_loop(shell: ShellInterpreter, screen: TextIO) -> None:
         session.refresh_interval = _STATUS_LINE_REFRESH_SECONDS if in_transaction else 0
         try:
             text = session.prompt()
-            shell.run_typed_input(_as_dot_command(text) or text)
+            shell.run_typed_input(_dot_command_for_bare_word(text) or text)
         except KeyboardInterrupt:
             continue
         except EOFError:
@@ -81,13 +81,13 @@ def run_prompt_loop(shell: ShellInterpreter, screen: TextIO) -> None:
 
 def _transaction_status_line(shell: ShellInterpreter) -> str:
     if shell.connection.transaction_state is TransactionState.OPEN:
-        seconds = math.ceil(shell.connection.seconds_until_rollback)
+        seconds = math.ceil(shell.connection.seconds_until_automatic_rollback)
         return f" Transaction open. Other writes wait. Automatic rollback in {seconds} s."
     cause = "was rolled back" if shell.connection.transaction_lost_error else "timed out and was rolled back"
     return f" The transaction {cause}. Enter ROLLBACK; to continue."
 
 
-def _as_dot_command(text: str) -> str | None:
+def _dot_command_for_bare_word(text: str) -> str | None:
     return _DOT_COMMANDS_TYPED_WITHOUT_DOT.get(text.strip().removesuffix(";").lower())
 
 
@@ -99,7 +99,7 @@ def _key_bindings() -> KeyBindings:
         buffer = event.current_buffer
         if buffer.complete_state is not None and buffer.complete_state.current_completion is not None:
             buffer.complete_state = None
-        elif is_complete(buffer.text) or _as_dot_command(buffer.text):
+        elif is_input_ready_to_run(buffer.text) or _dot_command_for_bare_word(buffer.text):
             buffer.validate_and_handle()
         else:
             buffer.newline(copy_margin=False)  # an indent would change a string that spans lines

@@ -13,7 +13,7 @@ from typing import Any, Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
-from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.functions import register_sql_functions
 from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.dbapi.parameters import null_for_each_parameter
 
@@ -36,14 +36,14 @@ class _CandidateIndexRecorder:
         self, _connection: object, _module: str, _database: str, name: str, *columns: str
     ) -> tuple[str, Any]:
         """Create a virtual table that stands in for a real table during query planning. SQLite calls this method."""
-        return f"CREATE TABLE x({', '.join(columns)})", _RecordingVirtualTable(
+        return f"CREATE TABLE x({', '.join(columns)})", _ConstraintRecordingVirtualTable(
             self, name, [one[1:-1] for one in columns]
         )
 
     Connect = Create
 
 
-class _RecordingVirtualTable:
+class _ConstraintRecordingVirtualTable:
     def __init__(self, module: _CandidateIndexRecorder, name: str, columns: list[str]) -> None:
         self._index_recorder, self._name, self._columns = module, name, columns
 
@@ -80,8 +80,8 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
     module, made = _CandidateIndexRecorder(), apsw.Connection(":memory:")
     made.create_module("asked", module, use_bestindex_object=True)  # type: ignore[arg-type]  # only to be planned for
     plain, recording = typed_connection(apsw.Connection(":memory:")), typed_connection(made)
-    add_functions(plain)
-    add_functions(recording)
+    register_sql_functions(plain)
+    register_sql_functions(recording)
     for name, sql in schema:
         with suppress(apsw.Error):  # a virtual table's shadow tables already exist
             plain.execute(sql)

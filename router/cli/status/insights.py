@@ -20,12 +20,12 @@ from raylite.policies.status import StatementTotals
 from raylite.router.cli.printing.wording import QUERY_RANKING_MEASURES
 from raylite.router.cli.status.indexes import suggest_indexes
 from raylite.router.client import api
-from raylite.router.client.database import DatabaseInfo, running_actors
+from raylite.router.client.database import DatabaseInfo, expected_running_actor_names
 from raylite.router.client.sync import Database
 from raylite.router.dbapi.parameters import null_for_each_parameter
 from raylite.router.execution.background import background
 
-_SCHEMA_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
+_READ_SCHEMA_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
 
 
 class QueryInsight(StatementTotals):
@@ -46,19 +46,22 @@ def fetch_query_insights(
 ) -> list[QueryInsight]:
     """Return the database's most expensive queries, ranked by the measure `by`."""
     database = api.connect(name)
-    return with_query_plans(
-        merge_statistics(background.run(_fetch_statistics(database.info())), by, count), database
+    return add_scans_and_index_suggestions(
+        merge_and_rank_query_statistics(background.run(_fetch_query_statistics(database.info())), by, count),
+        database,
     )
 
 
-async def _fetch_statistics(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
+async def _fetch_query_statistics(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
     """Fetch the query statistics of the primary and of each replica that responds."""
-    asked = [make_actor_proxy(ActorService, call, one).insights() for one in running_actors(info)]
+    asked = [
+        make_actor_proxy(ActorService, call, one).insights() for one in expected_running_actor_names(info)
+    ]
     found = await asyncio.gather(*asked, return_exceptions=True)
     return [one for one in found if not isinstance(one, BaseException)]
 
 
-def merge_statistics(
+def merge_and_rank_query_statistics(
     copies: Iterable[Mapping[str, StatementTotals]], by: str, count: int
 ) -> list[QueryInsight]:
     """Merge the query statistics of the primary and the replicas, and return the top `count` by the measure `by`."""
@@ -75,7 +78,7 @@ def merge_statistics(
     return sorted(found.values(), key=attrgetter(by), reverse=True)[:count]
 
 
-def with_query_plans(found: Iterable[QueryInsight], database: Database) -> list[QueryInsight]:
+def add_scans_and_index_suggestions(found: Iterable[QueryInsight], database: Database) -> list[QueryInsight]:
     """Return the query statistics with each query's full table scans and a suggested index added.
 
     Nothing is added for a query that SQLite cannot plan.
@@ -83,7 +86,9 @@ def with_query_plans(found: Iterable[QueryInsight], database: Database) -> list[
     plans = [msgspec.structs.replace(one, scans=_find_table_scans(one.text, database)) for one in found]
     scanning = [one for one in plans if one.scans]
     if scanning:
-        schema = [(str(name), str(sql)) for name, sql in database.prepare(InternalSqlText(_SCHEMA_SQL)).raw()]
+        schema = [
+            (str(name), str(sql)) for name, sql in database.prepare(InternalSqlText(_READ_SCHEMA_SQL)).raw()
+        ]
         for one, index in zip(scanning, suggest_indexes([one.text for one in scanning], schema), strict=True):
             one.index = index
     return plans

@@ -19,7 +19,7 @@ def watch_quit_key(keyboard: IO[str] | None) -> Generator[Callable[[float], bool
     Without a terminal the function only sleeps, and leaves the input unread.
     """
     if keyboard is None or not keyboard.isatty():
-        yield _sleep
+        yield _sleep_ignoring_keyboard
         return
     descriptor = keyboard.fileno()
 
@@ -38,6 +38,6 @@ def watch_quit_key(keyboard: IO[str] | None) -> Generator[Callable[[float], bool
         termios.tcsetattr(descriptor, termios.TCSANOW, mode)
 
 
-def _sleep(seconds: float) -> bool:
+def _sleep_ignoring_keyboard(seconds: float) -> bool:
     time.sleep(seconds)
     return False

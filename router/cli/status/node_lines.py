@@ -5,7 +5,7 @@ from __future__ import annotations
 from rich.text import Text
 
 from raylite.policies.placement.node_report import HeldNode, NodeReport
-from raylite.router.cli.printing.wording import count_with_noun, printable_line
+from raylite.router.cli.printing.wording import count_with_noun, to_printable_single_line
 
 
 def format_node_report(report: NodeReport) -> list[Text]:
@@ -19,12 +19,16 @@ def format_node_report(report: NodeReport) -> list[Text]:
         lines.append(Text(f"raylite holds {len(report.held):,} of {total}:"))
         for node in report.held:
             lines.append(
-                Text(f"  {_node_label(node)}: {node.reason}, {count_with_noun(len(node.actors), 'actor')}")
+                Text(
+                    f"  {_format_node_id_and_location(node)}: {node.reason}, {count_with_noun(len(node.actors), 'actor')}"
+                )
             )
             if node.warning:
                 lines.append(Text(f"    {node.warning}", style="yellow"))
     return [*lines, *map(Text, report.hints)]
 
 
-def _node_label(node: HeldNode) -> str:
-    return printable_line(f"{node.id[:8]} ({node.address}, {node.region}{', head' if node.head else ''})")
+def _format_node_id_and_location(node: HeldNode) -> str:
+    return to_printable_single_line(
+        f"{node.id[:8]} ({node.address}, {node.region}{', head' if node.head else ''})"
+    )

@@ -30,21 +30,21 @@ from raylite.router.cli.printing.output import (
 )
 from raylite.router.cli.printing.progress import console
 from raylite.router.cli.printing.wording import (
-    ACTOR_COLUMN_HELP,
+    ACTOR_TABLE_COLUMN_HELP,
     count_with_noun,
     describe_fault_tolerance,
     describe_head_node_loss,
-    describe_missing_actor,
     describe_primary_placement,
     describe_restarts,
-    printable_line,
+    describe_unresponsive_actor,
+    to_printable_single_line,
 )
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.insights import QueryInsight
 from raylite.router.cli.status.node_lines import format_node_report
-from raylite.router.client.database import DatabaseInfo, build_database_info, running_actors
+from raylite.router.client.database import DatabaseInfo, build_database_info, expected_running_actor_names
 
-_MAX_SQL_CHARACTERS = 200
+_MAX_DISPLAYED_SQL_CHARACTERS = 200
 """The maximum number of characters of a statement that a terminal shows."""
 _LOST_WRITES_NOTICE: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
 
@@ -109,9 +109,9 @@ def print_database_info(found: DatabaseInfo, starting: Collection[str], *, as_js
         console.print(f"Replicas that start at the first session read: {regions}")
     console.print(render_actor_table(found.actors))
     answering = {one.actor for one in found.actors}
-    for one in running_actors(found):
+    for one in expected_running_actor_names(found):
         if one not in answering:
-            console.print(describe_missing_actor(one, starting), style="" if one in starting else "red")
+            console.print(describe_unresponsive_actor(one, starting), style="" if one in starting else "red")
 
 
 def print_query_insights(found: Sequence[QueryInsight], *, as_json: bool) -> None:
@@ -127,7 +127,7 @@ def print_query_insights(found: Sequence[QueryInsight], *, as_json: bool) -> Non
     for one in found:
         text = Text("\n").join(
             [
-                Text(_format_statement(one.text)),
+                Text(_format_sql_on_one_line(one.text)),
                 *[Text(f"Query plan: {escape(scan)}", "yellow") for scan in one.scans],
                 *([Text(f"Suggested index: {escape(one.index)}", "green")] if one.index else []),
             ]
@@ -144,19 +144,19 @@ def print_running_queries(found: Sequence[QueryInFlight], *, as_json: bool) -> N
             "id": f"{one.query_id:x}" if one.query_id else "",
             "seconds": round(one.seconds, 1),
             "actor": one.actor,
-            "sql": one.sql if as_json else _format_statement(one.sql),
+            "sql": one.sql if as_json else _format_sql_on_one_line(one.sql),
         }
         for one in found
     ]
     print_table(rows, as_json=as_json, empty="No queries are running.")
 
 
-def _format_statement(sql: str) -> str:
+def _format_sql_on_one_line(sql: str) -> str:
     """Return a SQL statement on one line. A long statement is shortened only if the output is a terminal."""
-    line = printable_line(sql)
+    line = to_printable_single_line(sql)
     return (
-        f"{line[:_MAX_SQL_CHARACTERS]}..."
-        if console.is_terminal and len(line) > _MAX_SQL_CHARACTERS
+        f"{line[:_MAX_DISPLAYED_SQL_CHARACTERS]}..."
+        if console.is_terminal and len(line) > _MAX_DISPLAYED_SQL_CHARACTERS
         else line
     )
 
@@ -168,7 +168,8 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
         return
     for actor in found.missing:
         console.print(
-            describe_missing_actor(actor, found.starting), style="" if actor in found.starting else "bold red"
+            describe_unresponsive_actor(actor, found.starting),
+            style="" if actor in found.starting else "bold red",
         )
     console.print(render_actor_table(found.actors, found.homes, console.width))
     if hosts := [one for one in found.actors if one.role == "host"]:
@@ -181,15 +182,15 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
     for line in format_node_report(found.nodes):
         console.print(line)
     for drain in found.drains:
-        console.print(Text(f"Node {drain.node[:8]} is {printable_line(drain.summary)}"))
+        console.print(Text(f"Node {drain.node[:8]} is {to_printable_single_line(drain.summary)}"))
     if found.settings:
         changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
         console.print(f"Changed settings: {changed}")
     for restart in describe_restarts(found.restarts, time.time()):
-        console.print(Text(printable_line(restart), style="yellow"))
+        console.print(Text(to_printable_single_line(restart), style="yellow"))
     console.print(describe_fault_tolerance(found.tolerated_nodes))
     for effect in describe_head_node_loss(found.head, found.tolerated_nodes):
-        console.print(Text(printable_line(effect)))
+        console.print(Text(to_printable_single_line(effect)))
     if found.crowded:
         console.print(
             "Some databases have several followers on one node, although other nodes are available. "
@@ -203,7 +204,7 @@ def print_replaced_followers(found: Mapping[str, str], *, as_json: bool) -> None
     print_table(rows, as_json=as_json, empty="No followers needed to be moved.")
 
 
-def print_recovered_system(found: RecoveredSystem, *, as_json: bool) -> None:
+def print_system_recovery_report(found: RecoveredSystem, *, as_json: bool) -> None:
     """Print the point up to which each database was recovered, and any databases that only cold storage has."""
     if as_json:
         print_json(msgspec.to_builtins(found))
@@ -218,7 +219,7 @@ def print_recovered_system(found: RecoveredSystem, *, as_json: bool) -> None:
         )
 
 
-def print_rebuilt_database(found: RebuiltDatabase, *, as_json: bool) -> None:
+def print_database_recovery_report(found: RebuiltDatabase, *, as_json: bool) -> None:
     """Print the point up to which one database of a running system was rebuilt."""
     one = RecoveredDatabase.from_rebuilt_database(found)
     if as_json:
@@ -235,19 +236,26 @@ def render_actor_table(
 ) -> RenderableType:
     """Render the actors' problems, and a table with one row for each actor. It fits 80 columns unless names are long.
 
-    `ACTOR_COLUMN_HELP` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`,
+    `ACTOR_TABLE_COLUMN_HELP` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`,
     and the size of each primary's database.
     """
-    is_wide = bool(homes) and width >= _WIDE_TERMINAL_WIDTH
-    explained = [name.replace(" ", "\n") for name in ACTOR_COLUMN_HELP]
-    names = ("actor", "region", "pid", "state", *explained, *(_EXTRA_ACTOR_TABLE_COLUMNS if is_wide else ()))
+    is_wide = bool(homes) and width >= _MIN_WIDTH_FOR_EXTRA_COLUMNS
+    explained = [name.replace(" ", "\n") for name in ACTOR_TABLE_COLUMN_HELP]
+    names = (
+        "actor",
+        "region",
+        "pid",
+        "state",
+        *explained,
+        *(_WIDE_TERMINAL_ACTOR_COLUMNS if is_wide else ()),
+    )
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
     for name in names:
         table.add_column(name, overflow="fold", no_wrap=name != "actor")
     for one in statuses:
         state = count_with_noun(one.databases, "guest") if one.role == "host" else one.state
         cells = [
-            one.actor, one.region, str(one.pid), state, _short_bookmark(one.bookmark),
+            one.actor, one.region, str(one.pid), state, _format_epoch_and_sequence(one.bookmark),
             _format_lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark or one.wal_bytes else "",
             f"{one.answering}/{one.needed}" if one.needed else "",
         ]  # fmt: skip
@@ -257,12 +265,14 @@ def render_actor_table(
             size = decimal(one.database_bytes) if one.database_bytes else ""
             cells += [home.node if home else "", str(since), size]
         table.add_row(*cells)
-    trouble = [f"{one.actor}: {printable_line(problem)}" for one in statuses for problem in one.problems]
+    trouble = [
+        f"{one.actor}: {to_printable_single_line(problem)}" for one in statuses for problem in one.problems
+    ]
     return Group(*(Text(line, style="red") for line in trouble), table)
 
 
-_EXTRA_ACTOR_TABLE_COLUMNS = ("node", "uptime", "size")
-_WIDE_TERMINAL_WIDTH = 110
+_WIDE_TERMINAL_ACTOR_COLUMNS = ("node", "uptime", "size")
+_MIN_WIDTH_FOR_EXTRA_COLUMNS = 110
 _MAX_LAG_MS_WITH_DECIMALS = 1000
 """The replication lag from which decimals are omitted, so that the table fits 80 columns."""
 
@@ -273,7 +283,7 @@ def _format_lag(milliseconds: float | None) -> str:
     return f"{milliseconds:.1f}" if milliseconds < _MAX_LAG_MS_WITH_DECIMALS else f"{milliseconds:.0f}"
 
 
-def _short_bookmark(bookmark: str) -> str:
+def _format_epoch_and_sequence(bookmark: str) -> str:
     if not bookmark:
         return ""
     place = Bookmark.parse(bookmark)

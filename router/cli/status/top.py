@@ -17,27 +17,27 @@ from rich.table import Table
 from rich.text import Text
 
 from raylite.policies.errors import Error
-from raylite.policies.hosting import HOST_NAME_PREFIX
-from raylite.policies.patterns import matches_pattern
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.policies.patterns import name_matches_glob
 from raylite.policies.status import ActorStatus, with_zero_lag_if_caught_up
 from raylite.policies.system import REGISTRY_ACTOR_NAME, database_of_actor
 from raylite.router.cli.printing.progress import console
 from raylite.router.cli.printing.wording import (
     count_with_noun,
-    describe_missing_actor,
+    describe_unresponsive_actor,
     fault_tolerance_summary,
-    printable_line,
+    to_printable_single_line,
 )
 from raylite.router.cli.status.keyboard import watch_quit_key
 
 if TYPE_CHECKING:
     from raylite.router.cli.session import SystemStatus
 
-_HEADER_AND_FOOTER_LINES = 7
+_HEADER_AND_FOOTER_LINE_COUNT = 7
 """The number of lines that `raylite top` reserves for headings and notes, and cannot use for databases or problems."""
-_NOTE_WRAP_WIDTH = 80
+_FAULT_TOLERANCE_TEXT_WIDTH = 80
 """The width to which `raylite top` wraps its fault tolerance note. It is fixed, so the line count never varies."""
-LOAD_COLUMN_HELP: Final = {
+QUERY_LOAD_COLUMN_HELP: Final = {
     "database": "The name of the database. "
     "A row such as `host:enam:0` is the total of all primaries and replicas in that host.",
     "primary": "The region of the primary, or its host if it runs in one.",
@@ -51,19 +51,19 @@ LOAD_COLUMN_HELP: Final = {
     "max lag (ms)": "The replication lag of the slowest replica. 0 if all replicas have caught up.",
 }
 """The `--help` text for the columns of `raylite top`, by column name."""
-_LOAD_COLUMN_HEADERS: Final = (
+_QUERY_LOAD_COLUMN_HEADERS: Final = (
     "queries\nper s", "% from\nreplicas", "latency\n(ms)", "rows\nread/s", "rows\nwritten/s", "failed\nper s",
     "max lag\n(ms)",
 )  # fmt: skip
 
 
-class ActorRates(msgspec.Struct, frozen=True):
+class ActorQueryRates(msgspec.Struct, frozen=True):
     """The queries, rows and failures per second of one primary, replica or host actor.
 
     Attributes:
         database: The database's name, or the actor's name if these are the rates of a host actor.
         seconds: The summed latency of all queries, from arrival to response, per second of elapsed time.
-        host: The host actor that runs this primary or replica, or "". Its rates include these rates.
+        host_actor_name: The host actor that runs this primary or replica, or "". Its rates include these rates.
     """
 
     database: str
@@ -75,7 +75,7 @@ class ActorRates(msgspec.Struct, frozen=True):
     rows_written_per_second: float
     failures_per_second: float
     lag_ms: float
-    host: str = ""
+    host_actor_name: str = ""
 
 
 class DatabaseLoad(msgspec.Struct):
@@ -85,7 +85,7 @@ class DatabaseLoad(msgspec.Struct):
         replica_query_fraction: The fraction of the queries that replicas served.
         seconds: The mean latency of a query.
         lag_ms: The replication lag of the slowest replica.
-        host: The host actor that runs the primary, or "" if the primary is a dedicated actor.
+        host_actor_name: The host actor that runs the primary, or "" if the primary is a dedicated actor.
     """
 
     database: str
@@ -97,18 +97,18 @@ class DatabaseLoad(msgspec.Struct):
     rows_written_per_second: float = 0.0
     failures_per_second: float = 0.0
     lag_ms: float = 0.0
-    host: str = ""
+    host_actor_name: str = ""
 
 
-def actor_rates(
+def actor_query_rates(
     before: Iterable[ActorStatus], now: Iterable[ActorStatus], elapsed: float, host: str = ""
-) -> list[ActorRates]:
+) -> list[ActorQueryRates]:
     """Return the query rates of each primary, replica and host actor, from two samples of their counters.
 
     A process that is missing from `before` gets rates of zero.
     """
     earlier = {(one.actor, one.pid): one.work for one in before}
-    found: list[ActorRates] = []
+    found: list[ActorQueryRates] = []
     for one in now:
         if one.role in ("primary", "replica", "host") and one.actor != REGISTRY_ACTOR_NAME:
             old, new = earlier.get((one.actor, one.pid), one.work), one.work
@@ -126,35 +126,39 @@ def actor_rates(
                 one.lag_ms or 0.0,
             )
             found.append(
-                ActorRates(name, one.region, one.role, queries, seconds, read, written, failed, lag_ms, host)
+                ActorQueryRates(
+                    name, one.region, one.role, queries, seconds, read, written, failed, lag_ms, host
+                )
             )
     return found
 
 
-def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> list[ActorRates]:
+def query_rates_of_all_actors(
+    before: SystemStatus, now: SystemStatus, elapsed: float
+) -> list[ActorQueryRates]:
     """Return the query rates between two status samples, for each primary, replica and host actor.
 
     Of the primaries and replicas that run in host actors, only the sampled ones are included.
     """
     everything = chain(now.actors, *now.guests.values())  # a replica's primary may run in another host
     current = {(one.actor, one.pid): one for one in with_zero_lag_if_caught_up(everything)}
-    found = actor_rates(before.actors, (current[one.actor, one.pid] for one in now.actors), elapsed)
+    found = actor_query_rates(before.actors, (current[one.actor, one.pid] for one in now.actors), elapsed)
     for host, guests in now.guests.items():
-        found += actor_rates(
+        found += actor_query_rates(
             before.guests.get(host, ()), (current[one.actor, one.pid] for one in guests), elapsed, host
         )
     return found
 
 
-def total_queries_per_second(found: Iterable[ActorRates]) -> float:
+def total_queries_per_second(found: Iterable[ActorQueryRates]) -> float:
     """Return the queries per second of the whole system.
 
     A primary or replica that runs in a host actor is skipped, because that actor's rate includes it.
     """
-    return sum(one.queries_per_second for one in found if not one.host)
+    return sum(one.queries_per_second for one in found if not one.host_actor_name)
 
 
-def database_loads(found: Iterable[ActorRates]) -> list[DatabaseLoad]:
+def query_load_per_database(found: Iterable[ActorQueryRates]) -> list[DatabaseLoad]:
     """Return the load of each database, summed over its primary and replicas, busiest database first."""
     by_database: dict[str, DatabaseLoad] = {}
     for one in found:
@@ -168,7 +172,7 @@ def database_loads(found: Iterable[ActorRates]) -> list[DatabaseLoad]:
         if one.role == "replica":
             load.replica_query_fraction += one.queries_per_second
         else:
-            load.region, load.host = one.region, one.host
+            load.region, load.host_actor_name = one.region, one.host_actor_name
     for load in by_database.values():
         if load.queries_per_second:
             load.replica_query_fraction, load.seconds = (
@@ -185,38 +189,42 @@ def render_top(
 
     `total` is the whole system's number of queries per second.
     """
-    trouble = [describe_missing_actor(one, system.starting) for one in system.missing]
+    trouble = [describe_unresponsive_actor(one, system.starting) for one in system.missing]
     trouble += [
-        f"{one.actor}: {printable_line(problem)}" for one in system.actors for problem in one.problems
+        f"{one.actor}: {to_printable_single_line(problem)}"
+        for one in system.actors
+        for problem in one.problems
     ]
-    lines = [_unwrapped_line(one, "red") for one in trouble[: height // 3]]
+    lines = [_line_truncated_to_screen(one, "red") for one in trouble[: height // 3]]
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
     table.add_column("database", overflow="ellipsis")  # this column shrinks to fit the others
     table.add_column("primary", no_wrap=True)
-    for name in _LOAD_COLUMN_HEADERS:
+    for name in _QUERY_LOAD_COLUMN_HEADERS:
         table.add_column(name, justify="right", no_wrap=True)
-    free_rows = max(1, height - _HEADER_AND_FOOTER_LINES - len(lines))
-    hosts = [one for one in busiest if one.database.startswith(HOST_NAME_PREFIX)][: free_rows // 2]
+    free_rows = max(1, height - _HEADER_AND_FOOTER_LINE_COUNT - len(lines))
+    hosts = [one for one in busiest if one.database.startswith(HOST_ACTOR_NAME_PREFIX)][: free_rows // 2]
     databases = [
         one
         for one in busiest
-        if not one.database.startswith(HOST_NAME_PREFIX) and matches_pattern(one.database, pattern)
+        if not one.database.startswith(HOST_ACTOR_NAME_PREFIX) and name_matches_glob(one.database, pattern)
     ]
     for one in (*hosts, *databases)[:free_rows]:
         replica_share = "" if one in hosts else f"{one.replica_query_fraction:.0%}"
         table.add_row(
-            one.database, one.host or one.region, f"{one.queries_per_second:.1f}", replica_share,
+            one.database, one.host_actor_name or one.region, f"{one.queries_per_second:.1f}", replica_share,
             f"{1000 * one.seconds:.2f}",
             f"{one.rows_read_per_second:.0f}", f"{one.rows_written_per_second:.0f}",
             f"{one.failures_per_second:.1f}", f"{one.lag_ms:.1f}",
         )  # fmt: skip
     inventory = f"{count_with_noun(system.databases, 'database')} ({system.asleep:,} hibernating)"
     head = f"{time.strftime('%X')}  {total:.0f} queries/s, {inventory}"
-    notes = textwrap.wrap(fault_tolerance_summary(system.tolerated_nodes, system.head), _NOTE_WRAP_WIDTH)
-    return Group(_unwrapped_line(head), *lines, *map(_unwrapped_line, notes), "", table)
+    notes = textwrap.wrap(
+        fault_tolerance_summary(system.tolerated_nodes, system.head), _FAULT_TOLERANCE_TEXT_WIDTH
+    )
+    return Group(_line_truncated_to_screen(head), *lines, *map(_line_truncated_to_screen, notes), "", table)
 
 
-def _unwrapped_line(text: str, style: str = "") -> Text:
+def _line_truncated_to_screen(text: str, style: str = "") -> Text:
     return Text(text, style, overflow="ellipsis", no_wrap=True)
 
 
@@ -236,10 +244,14 @@ def run_live_view(fetch_status: Callable[[], SystemStatus], seconds: float, patt
                     raise
                 live.update(Text(str(error), "red"), refresh=True)
                 continue
-            found = system_rates(before, now, at - began)
+            found = query_rates_of_all_actors(before, now, at - began)
             live.update(
                 render_top(
-                    now, database_loads(found), console.height, total_queries_per_second(found), pattern
+                    now,
+                    query_load_per_database(found),
+                    console.height,
+                    total_queries_per_second(found),
+                    pattern,
                 ),
                 refresh=True,
             )

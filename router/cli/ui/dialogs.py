@@ -12,7 +12,7 @@ from nicegui import ui
 
 from raylite.policies.errors import Error
 from raylite.policies.query import Value
-from raylite.router.cli.ui.parts import INPUT_FIELD_PROPS, show_problems
+from raylite.router.cli.ui.parts import INPUT_FIELD_STYLE_PROPS, show_error_messages
 from raylite.router.cli.ui.table_sql import Table
 from raylite.router.cli.ui.values import CELL_INPUT_HINT, parse_cell_input
 
@@ -21,19 +21,19 @@ async def confirm(question: str, verb: str) -> bool:
     """Return whether the user confirms a destructive action."""
     with ui.dialog() as dialog, ui.card():
         ui.label(question).classes("[overflow-wrap:anywhere]")
-        _add_buttons(dialog, verb, lambda: dialog.submit(True), "negative")
+        _add_cancel_and_submit_buttons(dialog, verb, lambda: dialog.submit(True), "negative")
     return bool(await _await_answer(dialog))
 
 
 async def ask_for_text(label: str, verb: str) -> str:
     """Return the text that the user enters, or "" if the user cancels."""
     with ui.dialog() as dialog, ui.card():
-        field = ui.input(label).props(f"{INPUT_FIELD_PROPS} autofocus").classes("w-64")
-        _add_buttons(dialog, verb, lambda: dialog.submit(field.value))
+        field = ui.input(label).props(f"{INPUT_FIELD_STYLE_PROPS} autofocus").classes("w-64")
+        _add_cancel_and_submit_buttons(dialog, verb, lambda: dialog.submit(field.value))
     return str(await _await_answer(dialog) or "")
 
 
-async def ask_for_row(table: Table, insert: Callable[[dict[str, Value]], int]) -> int | None:
+async def ask_for_new_row_and_insert(table: Table, insert: Callable[[dict[str, Value]], int]) -> int | None:
     """Ask the user for the values of a new row, and pass them to `insert`. Return its result, or None on cancel.
 
     After an error, the dialog stays open with its values.
@@ -51,7 +51,7 @@ async def ask_for_row(table: Table, insert: Callable[[dict[str, Value]], int]) -
         try:
             dialog.submit(await asyncio.to_thread(insert, values))
         except Error as error:
-            show_problems(problems, [str(error)])
+            show_error_messages(problems, [str(error)])
             button.enabled = True
 
     with ui.dialog().props("no-backdrop-dismiss") as dialog, ui.card().classes("w-[32rem] gap-2 flex-nowrap"):
@@ -63,14 +63,16 @@ async def ask_for_row(table: Table, insert: Callable[[dict[str, Value]], int]) -
             if not one.is_generated
         ]
         for _, field in fields:
-            field.props(f"{INPUT_FIELD_PROPS} stack-label").classes("w-full").on("keydown.enter", submit)
+            field.props(f"{INPUT_FIELD_STYLE_PROPS} stack-label").classes("w-full").on(
+                "keydown.enter", submit
+            )
         problems = ui.column().classes("w-full empty:hidden")
-        button = _add_buttons(dialog, "Add", submit)
+        button = _add_cancel_and_submit_buttons(dialog, "Add", submit)
     changes = await _await_answer(dialog)
     return changes if isinstance(changes, int) else None
 
 
-def _add_buttons(
+def _add_cancel_and_submit_buttons(
     dialog: ui.dialog, verb: str, submit: Callable[[], object], color: str = "primary"
 ) -> ui.button:
     with ui.row().classes("w-full justify-end"):

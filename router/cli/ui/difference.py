@@ -30,9 +30,14 @@ class TableDifference:
     is_partial: bool
 
 
-def compare_table(before: DatabaseOrPastState, after: DatabaseOrPastState, table: str) -> TableDifference:
+def diff_table_versions(
+    before: DatabaseOrPastState, after: DatabaseOrPastState, table: str
+) -> TableDifference:
     """Return what has changed in a table. Rows are matched by rowid, or by primary key if they have no rowid."""
-    (old_names, old), (new_names, new) = _read_keyed_rows(before, table), _read_keyed_rows(after, table)
+    (old_names, old), (new_names, new) = (
+        _read_rows_by_primary_key(before, table),
+        _read_rows_by_primary_key(after, table),
+    )
     names = [*dict.fromkeys((*new_names, *old_names))]
     is_old_cut, is_new_cut = len(old) == MAX_COMPARED_ROWS, len(new) == MAX_COMPARED_ROWS
     # A row after the last common one may lie just beyond the part that was read from the other side.
@@ -45,19 +50,19 @@ def compare_table(before: DatabaseOrPastState, after: DatabaseOrPastState, table
     ]
     rows += [["added", *map(row.get, names)] for key, row in new.items() if key not in old]
     rows += [
-        ["changed", *(_format_changed_value(row.get(name), new[key].get(name)) for name in names)]
+        ["changed", *(_format_old_and_new_value(row.get(name), new[key].get(name)) for name in names)]
         for key, row in old.items()
         if key in new and any(row.get(name) != new[key].get(name) for name in names)
     ]
     return TableDifference(names, rows, is_old_cut or is_new_cut)
 
 
-def _read_keyed_rows(source: DatabaseOrPastState, name: str) -> tuple[list[str], _RowsByKey]:
+def _read_rows_by_primary_key(source: DatabaseOrPastState, name: str) -> tuple[list[str], _RowsByKey]:
     table = describe_table(source, name)
     if not table.key_columns:
         raise NotAllowed(f"comparing {name!r}, whose rows have no key,", "Choose a different table.")
     names, split = [one.name for one in table.columns], len(table.key_columns)
-    rows = fetch_rows(source, table.rows_with_keys_sql(MAX_COMPARED_ROWS))
+    rows = fetch_rows(source, table.select_keys_and_values_sql(MAX_COMPARED_ROWS))
     return names, {tuple(row[:split]): dict(zip(names, row[split:], strict=True)) for row in rows}
 
 
@@ -66,5 +71,5 @@ def _drop_trailing_unmatched_rows(rows: _RowsByKey, other: _RowsByKey) -> None:
         rows.popitem()
 
 
-def _format_changed_value(old: Value, new: Value) -> Value:
+def _format_old_and_new_value(old: Value, new: Value) -> Value:
     return new if old == new else f"{display_value(old)} → {display_value(new)}"

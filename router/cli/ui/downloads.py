@@ -21,10 +21,10 @@ from raylite.router.cli.ui.parts import run_or_show_error
 from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, Rows, TableWriter
 
 DOWNLOAD_ROUTE: Final = "/download/{token}"
-SPREADSHEET_FORMAT: Final = "CSV for spreadsheets"
+SPREADSHEET_CSV_FORMAT_NAME: Final = "CSV for spreadsheets"
 SUFFIXES_BY_DOWNLOAD_FORMAT: Final = {
     "CSV": "csv",
-    SPREADSHEET_FORMAT: "csv",
+    SPREADSHEET_CSV_FORMAT_NAME: "csv",
     "JSON": "json",
     "JSON Lines": "jsonl",
 }
@@ -34,7 +34,7 @@ MAX_PENDING_DOWNLOADS: Final = 8
 _CHUNK_BYTES: Final = 1 << 20
 
 
-class Downloads:
+class PendingDownloads:
     """The temporary files that wait to be downloaded. Each is already unlinked, and can be fetched once."""
 
     def __init__(self) -> None:
@@ -77,10 +77,10 @@ def _read_chunks(file: BinaryIO) -> Iterator[bytes]:
 def write_rows(path: Path, form: str, columns: Sequence[str], batches: Iterable[Rows]) -> None:
     """Write rows to a file in a download format such as CSV, as `raylite export` does."""
     with path.open("wb") as file:
-        if form == SPREADSHEET_FORMAT:
+        if form == SPREADSHEET_CSV_FORMAT_NAME:
             file.write(codecs.BOM_UTF8)
         writer: TableWriter = (
-            CsvWriter(file, columns, ",", escape_formulas=form == SPREADSHEET_FORMAT)
+            CsvWriter(file, columns, ",", escape_formulas=form == SPREADSHEET_CSV_FORMAT_NAME)
             if SUFFIXES_BY_DOWNLOAD_FORMAT[form] == "csv"
             else JsonWriter(
                 file,

@@ -10,8 +10,8 @@ from functools import partial
 
 from nicegui import ui
 
-from raylite.router.cli.ui.parts import INPUT_FIELD_PROPS, add_toolbar, add_toolbar_button
-from raylite.router.cli.ui.table_sql import FILTER_OPERATORS, Column, RowFilter
+from raylite.router.cli.ui.parts import INPUT_FIELD_STYLE_PROPS, add_toolbar, add_toolbar_button
+from raylite.router.cli.ui.table_sql import SQL_TEMPLATE_BY_FILTER_OPERATOR, Column, RowFilter
 
 
 class FilterBar:
@@ -26,20 +26,22 @@ class FilterBar:
         self._columns: dict[str, Column] = {}
         self.active_filters: tuple[RowFilter, ...] = ()
         with add_toolbar():
-            self._column_dropdown = ui.select([], label="Column").props(INPUT_FIELD_PROPS).classes("w-48")
+            self._column_dropdown = (
+                ui.select([], label="Column").props(INPUT_FIELD_STYLE_PROPS).classes("w-48")
+            )
             self._operator_dropdown = (
-                ui.select([*FILTER_OPERATORS], label="Operator", value="=")
-                .props(INPUT_FIELD_PROPS)
+                ui.select([*SQL_TEMPLATE_BY_FILTER_OPERATOR], label="Operator", value="=")
+                .props(INPUT_FIELD_STYLE_PROPS)
                 .classes("w-36")
             )
             self._value_input = (
                 ui.input("Value")
-                .props(INPUT_FIELD_PROPS)
+                .props(INPUT_FIELD_STYLE_PROPS)
                 .classes("w-56")
                 .on("keydown.enter", self._add_filter)
             )
             self._value_input.bind_enabled_from(
-                self._operator_dropdown, "value", lambda name: "?" in FILTER_OPERATORS[name]
+                self._operator_dropdown, "value", lambda name: "?" in SQL_TEMPLATE_BY_FILTER_OPERATOR[name]
             )
             add_toolbar_button("Add filter", "filter_alt", self._add_filter)
             self._filter_chips = ui.row().classes("gap-0")

@@ -12,9 +12,9 @@ from nicegui import ui
 
 from raylite.policies.query import Value
 from raylite.router.cli.ui.table_sql import Column, SortOrder
-from raylite.router.cli.ui.values import display_value, editable_text, value_kind
+from raylite.router.cli.ui.values import display_value, editable_text, value_type_name
 
-PAGE_ROWS: Final = 100
+ROWS_PER_PAGE: Final = 100
 GRID_CSS: Final = """
 .nicegui-aggrid { position: relative }
 .nicegui-aggrid .ag-root-wrapper { position: absolute; inset: 0 }
@@ -23,18 +23,18 @@ GRID_CSS: Final = """
 .ag-cell.cell-text { white-space: pre }
 .ag-cell.cell-wrapped { line-height: 20px; padding-block: 4px; word-break: normal; overflow-wrap: anywhere }
 """
-_CELL_LOOKUP_JS: Final = "p.data.cells[p.colDef.colId]"
-_DATA_COLUMN_OPTIONS: Final = {
+_CURRENT_CELL_JS_EXPRESSION: Final = "p.data.cells[p.colDef.colId]"
+_AG_GRID_SQLITE_COLUMN_OPTIONS: Final = {
     ":comparator": "() => 0",  # the rows arrive in order
-    ":valueGetter": f"p => {_CELL_LOOKUP_JS}.edit ?? {_CELL_LOOKUP_JS}.text",
-    ":valueFormatter": f"p => {_CELL_LOOKUP_JS}.text",
+    ":valueGetter": f"p => {_CURRENT_CELL_JS_EXPRESSION}.edit ?? {_CURRENT_CELL_JS_EXPRESSION}.text",
+    ":valueFormatter": f"p => {_CURRENT_CELL_JS_EXPRESSION}.text",
     ":equals": "() => false",  # NULL and the text NULL can have the same value
-    ":editable": f"p => {_CELL_LOOKUP_JS}.edit !== null",
+    ":editable": f"p => {_CURRENT_CELL_JS_EXPRESSION}.edit !== null",
     "cellClassRules": {
-        f":cell-{kind}": f"p => {_CELL_LOOKUP_JS}.kind === '{kind}'"
+        f":cell-{kind}": f"p => {_CURRENT_CELL_JS_EXPRESSION}.kind === '{kind}'"
         for kind in ("null", "number", "text", "blob")
     },
-    ":cellEditorSelector": f"""p => {_CELL_LOOKUP_JS}.edit.includes('\\n')
+    ":cellEditorSelector": f"""p => {_CURRENT_CELL_JS_EXPRESSION}.edit.includes('\\n')
         ? {{component: 'agLargeTextCellEditor', popup: true, params: {{maxLength: 1e6}}}}
         : {{component: 'agTextCellEditor'}}""",
     ":suppressKeyboardEvent": "p => !p.editing && ['Delete', 'Backspace'].includes(p.event.key)",
@@ -75,9 +75,9 @@ class Grid:
             "ensureDomOrder": True,
             "defaultColDef": {"cellDataType": False},
         }
-        self.element = ui.aggrid(defaults | options, auto_size_columns=False)
-        self.element.classes("w-full flex-1 h-auto min-h-[14rem]")
-        self.element.on("gridReady", self._send_rows_to_browser, [])
+        self.ag_grid_element = ui.aggrid(defaults | options, auto_size_columns=False)
+        self.ag_grid_element.classes("w-full flex-1 h-auto min-h-[14rem]")
+        self.ag_grid_element.on("gridReady", self._send_rows_to_browser, [])
 
     def set_rows(self, rows: Sequence[Mapping[str, object]]) -> None:
         """Replace the grid's rows, and send them to the browser."""
@@ -85,16 +85,16 @@ class Grid:
         self._send_rows_to_browser()
 
     def _send_rows_to_browser(self) -> None:
-        self.element.run_grid_method("setGridOption", "rowData", [*self._rows])
+        self.ag_grid_element.run_grid_method("setGridOption", "rowData", [*self._rows])
 
 
-class DataGrid(Grid):
+class SqliteRowsGrid(Grid):
     """A grid of SQLite values that never sorts its rows itself. A click on a column header calls `on_sort` instead."""
 
     def __init__(self, on_sort: Callable[[SortOrder | None], Awaitable[None]]) -> None:
         super().__init__(
             (),
-            defaultColDef={"cellDataType": False, **_DATA_COLUMN_OPTIONS},
+            defaultColDef={"cellDataType": False, **_AG_GRID_SQLITE_COLUMN_OPTIONS},
             suppressMultiSort=True,
             readOnlyEdit=True,
             stopEditingWhenCellsLoseFocus=True,
@@ -102,63 +102,64 @@ class DataGrid(Grid):
         )
         self._columns: Sequence[Column] = ()
         self._is_editable = False
-        self._grid_api_js = f"getElement({self.element.id}).api"
+        self._ag_grid_api_js_expression = f"getElement({self.ag_grid_element.id}).api"
 
         def sort(event: Any) -> Awaitable[None]:
             column = event.args["column"]
             return on_sort(SortOrder(int(column["colId"]), column["sort"] == "desc") if column else None)
 
-        sorted_column = f"{self._grid_api_js}.getColumnState().find(one => one.sort) ?? null"
-        self.element.on("sortChanged", sort, js_handler=f"() => emit({{column: {sorted_column}}})")
+        sorted_column = f"{self._ag_grid_api_js_expression}.getColumnState().find(one => one.sort) ?? null"
+        self.ag_grid_element.on("sortChanged", sort, js_handler=f"() => emit({{column: {sorted_column}}})")
 
-    def on_selection(self, handler: Callable[[list[str]], object]) -> None:
+    def on_row_selection_change(self, handler: Callable[[list[str]], object]) -> None:
         """Call the handler with the ids of the selected rows whenever they change."""
-        ids = f"() => emit({{ids: {self._grid_api_js}.getSelectedRows().map(row => row.id)}})"
-        self.element.on("selectionChanged", lambda event: handler(event.args["ids"]), js_handler=ids)
+        ids = f"() => emit({{ids: {self._ag_grid_api_js_expression}.getSelectedRows().map(row => row.id)}})"
+        self.ag_grid_element.on("selectionChanged", lambda event: handler(event.args["ids"]), js_handler=ids)
 
     def set_columns_and_rows(
         self, columns: Sequence[Column], rows: Mapping[str, Sequence[Value]], *, editable: bool = False
     ) -> None:
         """Replace the grid's columns and rows, and fit the column widths to the rows. `rows` is keyed by row id."""
         self._columns, self._is_editable = columns, editable
-        self._rows = self._encode_rows(rows)  # the browser builds a new grid, which asks for them
-        self.element.options["columnDefs"] = [
-            _data_column_definition(index, column, [row[index] for row in rows.values()])
+        self._rows = self._encode_rows_for_browser(rows)  # the browser builds a new grid, which asks for them
+        self.ag_grid_element.options["columnDefs"] = [
+            _ag_grid_column_definition(index, column, [row[index] for row in rows.values()])
             for index, column in enumerate(columns)
         ]
-        self.element.options.pop("rowSelection", None)
+        self.ag_grid_element.options.pop("rowSelection", None)
         if editable:
-            self.element.options["rowSelection"] = {"mode": "multiRow"}
-        self.element.update()
+            self.ag_grid_element.options["rowSelection"] = {"mode": "multiRow"}
+        self.ag_grid_element.update()
 
     def show_rows(self, rows: Mapping[str, Sequence[Value]]) -> None:
         """Replace the grid's rows, and keep its columns."""
-        self.set_rows(self._encode_rows(rows))
+        self.set_rows(self._encode_rows_for_browser(rows))
 
     def scroll_to_top(self) -> None:
         """Scroll the grid to its first row."""
         if self._rows:
-            self.element.run_grid_method("ensureIndexVisible", 0)
+            self.ag_grid_element.run_grid_method("ensureIndexVisible", 0)
 
-    def _encode_rows(self, rows: Mapping[str, Sequence[Value]]) -> list[dict[str, object]]:
+    def _encode_rows_for_browser(self, rows: Mapping[str, Sequence[Value]]) -> list[dict[str, object]]:
         return [
-            {"id": key, "cells": [*map(self._encode_cell, self._columns, row)]} for key, row in rows.items()
+            {"id": key, "cells": [*map(self._encode_cell_for_browser, self._columns, row)]}
+            for key, row in rows.items()
         ]
 
-    def _encode_cell(self, column: Column, value: Value) -> dict[str, str | None]:
+    def _encode_cell_for_browser(self, column: Column, value: Value) -> dict[str, str | None]:
         is_editable = self._is_editable and not column.is_generated
         edit = editable_text(value, is_text=column.has_text_affinity) if is_editable else None
-        return {"text": display_value(value), "kind": value_kind(value), "edit": edit}
+        return {"text": display_value(value), "kind": value_type_name(value), "edit": edit}
 
 
-def _data_column_definition(index: int, column: Column, values: Sequence[Value]) -> dict[str, object]:
+def _ag_grid_column_definition(index: int, column: Column, values: Sequence[Value]) -> dict[str, object]:
     """Return the AG Grid definition of a column that is wide enough for these values.
 
     The columns also share any spare width, because later pages can have longer values.
     """
     longest = max(len(column.name) + 3, max((len(display_value(value)) for value in values), default=0))
     width = min(max(8 * longest + 36, 100), 520)
-    is_numeric = {value_kind(value) for value in values} - {"null"} == {"number"}
+    is_numeric = {value_type_name(value) for value in values} - {"null"} == {"number"}
     return {
         "colId": str(index),
         "headerName": column.name,
@@ -178,12 +179,14 @@ class Pager:
 
     def __init__(self, load: Callable[[], Awaitable[None]]) -> None:
         self.offset, self._last_page_offset, self._load_page = 0, 0, load
-        self._first_button = self._add_button("First page", "first_page", lambda: 0)
-        self._previous_button = self._add_button(
-            "Previous page", "chevron_left", lambda: self.offset - PAGE_ROWS
+        self._first_page_button = self._add_button("First page", "first_page", lambda: 0)
+        self._previous_page_button = self._add_button(
+            "Previous page", "chevron_left", lambda: self.offset - ROWS_PER_PAGE
         )
-        self._next_button = self._add_button("Next page", "chevron_right", lambda: self.offset + PAGE_ROWS)
-        self._last_button = self._add_button("Last page", "last_page", lambda: self._last_page_offset)
+        self._next_page_button = self._add_button(
+            "Next page", "chevron_right", lambda: self.offset + ROWS_PER_PAGE
+        )
+        self._last_page_button = self._add_button("Last page", "last_page", lambda: self._last_page_offset)
         self._row_range_label = ui.label().classes("text-sm")
         self.clear()
 
@@ -194,11 +197,14 @@ class Pager:
 
         return ui.button(icon=icon, on_click=go).props(f'flat dense aria-label="{title}" title="{title}"')
 
-    def show_position(self, rows: int, total: int | None, *, has_more: bool) -> None:
+    def show_row_range(self, rows: int, total: int | None, *, has_more: bool) -> None:
         """Update the label and buttons for the current page. `total` is None while the total row count is unknown."""
-        self._last_page_offset = max(0, (total or 0) - 1) // PAGE_ROWS * PAGE_ROWS
-        self._first_button.enabled = self._previous_button.enabled = self.offset > 0
-        self._next_button.enabled, self._last_button.enabled = has_more, has_more and total is not None
+        self._last_page_offset = max(0, (total or 0) - 1) // ROWS_PER_PAGE * ROWS_PER_PAGE
+        self._first_page_button.enabled = self._previous_page_button.enabled = self.offset > 0
+        self._next_page_button.enabled, self._last_page_button.enabled = (
+            has_more,
+            has_more and total is not None,
+        )
         of_total = "" if total is None else f" of {total:,}"
         self._row_range_label.text = (
             f"Rows {self.offset + 1:,}\N{EN DASH}{self.offset + rows:,}{of_total}" if rows else "No rows"
@@ -207,5 +213,5 @@ class Pager:
     def clear(self) -> None:
         """Return to the first page, disable the buttons and empty the label."""
         self.offset = 0
-        self.show_position(0, None, has_more=False)
+        self.show_row_range(0, None, has_more=False)
         self._row_range_label.text = ""

@@ -14,38 +14,43 @@ import msgspec
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Error
 from raylite.policies.hosting import is_primary_or_replica
-from raylite.policies.patterns import substring_pattern
+from raylite.policies.patterns import glob_for_names_containing
 from raylite.policies.status import ActorStatus, with_zero_lag_if_caught_up
 from raylite.policies.system import database_of_actor
-from raylite.router.cli.printing.wording import describe_missing_actor, describe_primary_placement
+from raylite.router.cli.printing.wording import describe_primary_placement, describe_unresponsive_actor
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.status.top import ActorRates, DatabaseLoad, database_loads, system_rates
+from raylite.router.cli.status.top import (
+    ActorQueryRates,
+    DatabaseLoad,
+    query_load_per_database,
+    query_rates_of_all_actors,
+)
 
 MAX_LOAD_SAMPLES: Final = 300
 """The number of recent samples of the system's load that the web UI keeps for its charts."""
 DATABASES_PER_PAGE: Final = 200
 """The number of databases that a page lists at once. A search or the next page finds the others."""
-_MAX_RECENT_DATABASES: Final = 32
+_MAX_RECENTLY_VIEWED_DATABASES: Final = 32
 """The number of recently viewed databases that are sampled even if they are not among a host's busiest."""
 
 
-class LoadSample(msgspec.Struct, frozen=True):
+class QueryLoadSample(msgspec.Struct, frozen=True):
     """The query rates of all sampled primaries, replicas and host actors at one time."""
 
     unix_time: float
-    rates: Sequence[ActorRates]
+    rates: Sequence[ActorQueryRates]
 
 
-class DatabaseListing(msgspec.Struct, frozen=True):
+class DatabaseListPage(msgspec.Struct, frozen=True):
     """One page of the list of databases.
 
     Attributes:
         rows: The load of each database, and where it runs.
-        next_page_after_name: The name after which the next page starts, or "" on the last page.
+        next_page_cursor: The name after which the next page starts, or "" on the last page.
     """
 
     rows: list[tuple[DatabaseLoad, str]]
-    next_page_after_name: str
+    next_page_cursor: str
 
 
 class SystemMonitor:
@@ -64,17 +69,17 @@ class SystemMonitor:
         every: float = 2.0,
     ) -> None:
         self.status = SystemStatus((), (), 0)
-        self._recently_viewed_databases: deque[str] = deque(maxlen=_MAX_RECENT_DATABASES)
+        self._recently_viewed_databases: deque[str] = deque(maxlen=_MAX_RECENTLY_VIEWED_DATABASES)
         self.poll_error = ""
-        self.load_samples: deque[LoadSample] = deque(maxlen=MAX_LOAD_SAMPLES)
-        self._fetch_status, self._fetch_database_page, self._poll_seconds = fetch_status, page, every
-        self._sampled_at, self._successful_poll_count = 0.0, 0
+        self.load_samples: deque[QueryLoadSample] = deque(maxlen=MAX_LOAD_SAMPLES)
+        self._fetch_status, self._fetch_database_page, self._poll_interval_seconds = fetch_status, page, every
+        self._last_successful_poll_at, self._successful_poll_count = 0.0, 0
 
     async def run(self) -> None:
         """Sample the system periodically until the task is cancelled."""
         while True:
             await self.poll_once()
-            await asyncio.sleep(self._poll_seconds)
+            await asyncio.sleep(self._poll_interval_seconds)
 
     async def poll_once(self) -> None:
         """Fetch the system's status once, and record the load since the previous sample."""
@@ -85,25 +90,25 @@ class SystemMonitor:
             return
         now = time.monotonic()
         if self._successful_poll_count:
-            found = system_rates(self.status, status, now - self._sampled_at)
-            self.load_samples.append(LoadSample(time.time(), found))
-        self.status, self._sampled_at, self.poll_error = status, now, ""
+            found = query_rates_of_all_actors(self.status, status, now - self._last_successful_poll_at)
+            self.load_samples.append(QueryLoadSample(time.time(), found))
+        self.status, self._last_successful_poll_at, self.poll_error = status, now, ""
         self._successful_poll_count += 1
 
     @property
     def problems(self) -> list[str]:
         """The messages of all current problems."""
-        missing = [describe_missing_actor(one, self.status.starting) for one in self.status.missing]
+        missing = [describe_unresponsive_actor(one, self.status.starting) for one in self.status.missing]
         said = [f"{one.actor}: {problem}" for one in self.status.actors for problem in one.problems]
         return [*([self.poll_error] if self.poll_error else []), *missing, *said]
 
-    async def list_databases(self, part: str = "", after: str = "") -> DatabaseListing:
+    async def list_databases(self, part: str = "", after: str = "") -> DatabaseListPage:
         """Return a page of the databases whose names contain `part`. The first page starts with the busiest ones."""
         entries: Sequence[DatabaseEntry] = ()
         with suppress(Error):  # `poll_once` reports that the registry does not respond
             entries = (
                 await asyncio.to_thread(
-                    self._fetch_database_page, substring_pattern(part), DATABASES_PER_PAGE + 1, after
+                    self._fetch_database_page, glob_for_names_containing(part), DATABASES_PER_PAGE + 1, after
                 )
             ).entries
         entries, has_more = entries[:DATABASES_PER_PAGE], len(entries) > DATABASES_PER_PAGE
@@ -111,19 +116,19 @@ class SystemMonitor:
             one for one in (self.load_samples[-1].rates if self.load_samples else ()) if one.role != "host"
         ]
         places = {
-            one.database: describe_primary_placement(one.host, asleep=False)
+            one.database: describe_primary_placement(one.host_actor_name, asleep=False)
             for one in sampled
             if one.role == "primary"
         } | {
             one.name: describe_primary_placement(one.route.primary.host, asleep=one.is_hibernating)
             for one in entries
         }
-        measured = {one.database: one for one in database_loads(sampled) if part in one.database}
+        measured = {one.database: one for one in query_load_per_database(sampled) if part in one.database}
         found = {} if after else dict([*measured.items()][:DATABASES_PER_PAGE])
         for one in entries:
             found.setdefault(one.name, measured.get(one.name) or DatabaseLoad(one.name)).region = one.region
         rows = [(one, places.get(one.database, "")) for one in found.values()]
-        return DatabaseListing(rows, entries[-1].name if has_more else "")
+        return DatabaseListPage(rows, entries[-1].name if has_more else "")
 
     def primary_and_replica_statuses(self, database: str) -> list[ActorStatus]:
         """Return the last polled status of a database's primary and replicas, and make later polls include them."""
@@ -133,8 +138,8 @@ class SystemMonitor:
         found = (one for one in (*self.status.actors, *guests) if is_primary_or_replica(one.actor))
         return [*with_zero_lag_if_caught_up(one for one in found if database_of_actor(one.actor) == database)]
 
-    def chart_series(
-        self, database: str, value: Callable[[ActorRates], float]
+    def query_load_chart_series(
+        self, database: str, value: Callable[[ActorQueryRates], float]
     ) -> dict[str, list[tuple[float, float]]]:
         """Return the load history as chart lines of (Unix time in milliseconds, value) points.
 
@@ -144,7 +149,7 @@ class SystemMonitor:
         found: dict[str, dict[float, float]] = {}
         for sample in self.load_samples:
             for one in sample.rates:
-                if one.database == database if database else not one.host:
+                if one.database == database if database else not one.host_actor_name:
                     name = f"{one.region} {one.role}" if database else one.region
                     line = found.setdefault(name, {})
                     line[sample.unix_time] = line.get(sample.unix_time, 0.0) + value(one)

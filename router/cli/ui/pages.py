@@ -17,18 +17,18 @@ from raylite.policies.regions import Regions
 from raylite.policies.status import ActorStatus
 from raylite.router.cli.dataset import cities
 from raylite.router.cli.printing.wording import fault_tolerance_summary
-from raylite.router.cli.status.top import ActorRates, DatabaseLoad, total_queries_per_second
-from raylite.router.cli.ui.downloads import Downloads
+from raylite.router.cli.status.top import ActorQueryRates, DatabaseLoad, total_queries_per_second
+from raylite.router.cli.ui.downloads import PendingDownloads
 from raylite.router.cli.ui.grids import GRID_CSS, Grid, number_column, text_column
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.parts import (
     CHART_GRAY_COLOR,
-    INPUT_FIELD_PROPS,
+    INPUT_FIELD_STYLE_PROPS,
     add_large_statistic,
-    add_page_frame,
+    add_page_header_and_layout,
     add_toolbar,
     line_chart_options,
-    show_problems,
+    show_error_messages,
     update_chart,
 )
 from raylite.router.cli.ui.queries_tab import QueriesTab
@@ -38,7 +38,7 @@ from raylite.router.cli.ui.tables_tab import TablesTab
 from raylite.router.cli.ui.time_travel_tab import TimeTravelTab
 from raylite.router.client.sync import Database
 
-_REFRESH_SECONDS: Final = 2.0
+_PAGE_REFRESH_INTERVAL_SECONDS: Final = 2.0
 _PANEL_CSS_CLASSES: Final = "w-full flex-1 gap-2"
 
 
@@ -55,11 +55,11 @@ class WebPages:
         monitor: SystemMonitor,
         connect: Callable[[str], Database],
         regions: Regions,
-        downloads: Downloads,
+        downloads: PendingDownloads,
     ) -> None:
         self._downloads = downloads
         ui.add_css(GRID_CSS, shared=True)
-        self._monitor, self._connect_to_database, self._regions = monitor, connect, regions
+        self._system_monitor, self._connect_to_database, self._regions = monitor, connect, regions
         ui.page("/", title="raylite")(self.build_overview_page)
         ui.page("/database/{name}", title="raylite", response_timeout=limits.ACTOR_START_TIMEOUT_SECONDS)(
             self.build_database_page
@@ -67,15 +67,15 @@ class WebPages:
 
     def build_overview_page(self) -> None:
         """Build the page that lists all databases, busiest first."""
-        monitor = self._monitor
-        add_page_frame("")
+        monitor = self._system_monitor
+        add_page_header_and_layout("")
         figures, problems = ui.row().classes("w-full gap-8"), ui.column().classes("w-full gap-1 empty:hidden")
         tolerance = ui.label().classes("text-sm")
         chart = ui.echart(line_chart_options("Queries per second, by region", {})).classes("w-full h-48")
         self._add_database_list()
 
         def show() -> None:
-            show_problems(problems, monitor.problems)
+            show_error_messages(problems, monitor.problems)
             figures.clear()
             with figures:
                 total = total_queries_per_second(
@@ -93,35 +93,37 @@ class WebPages:
                 chart,
                 line_chart_options(
                     "Queries per second, by region",
-                    monitor.chart_series("", lambda one: one.queries_per_second),
+                    monitor.query_load_chart_series("", lambda one: one.queries_per_second),
                 ),
             )
 
-        ui.timer(_REFRESH_SECONDS, show)
+        ui.timer(_PAGE_REFRESH_INTERVAL_SECONDS, show)
 
     def _add_database_list(self) -> None:
         """Add the searchable list of databases, which shows one page at a time."""
         with add_toolbar():
             search = (
                 ui.input("Find a database")
-                .props(f"{INPUT_FIELD_PROPS} clearable debounce=300")
+                .props(f"{INPUT_FIELD_STYLE_PROPS} clearable debounce=300")
                 .classes("w-64")
             )
             ui.space()
             previous, following = (ui.button(title).props("flat no-caps") for title in ("Previous", "Next"))
-        grid = Grid(LOAD_GRID_COLUMNS, rowClass="cursor-pointer", **{":getRowId": "p => p.data.database"})
+        grid = Grid(
+            DATABASE_LIST_GRID_COLUMNS, rowClass="cursor-pointer", **{":getRowId": "p => p.data.database"}
+        )
         starts, next_after = [""], ""  # the name after which each page up to the shown one starts
 
         async def show() -> None:
             nonlocal next_after
             wanted = search.value or "", starts[-1]
-            listing = await self._monitor.list_databases(*wanted)
+            listing = await self._system_monitor.list_databases(*wanted)
             if wanted != (search.value or "", starts[-1]):  # a newer request is running
                 return
-            next_after = listing.next_page_after_name
+            next_after = listing.next_page_cursor
             previous.set_enabled(len(starts) > 1)
             following.set_enabled(bool(next_after))
-            grid.set_rows([_database_load_row(load, place) for load, place in listing.rows])
+            grid.set_rows([_database_list_grid_row(load, place) for load, place in listing.rows])
 
         async def go_to(pages: list[str]) -> None:
             nonlocal next_after
@@ -131,16 +133,18 @@ class WebPages:
         search.on_value_change(lambda: go_to([]))
         previous.on_click(lambda: go_to(starts[:-1]))
         following.on_click(lambda: go_to([*starts, next_after]) if next_after else None)
-        grid.element.on("cellClicked", lambda event: ui.navigate.to(f"/database/{event.args['rowId']}"))
-        ui.timer(_REFRESH_SECONDS, show)
+        grid.ag_grid_element.on(
+            "cellClicked", lambda event: ui.navigate.to(f"/database/{event.args['rowId']}")
+        )
+        ui.timer(_PAGE_REFRESH_INTERVAL_SECONDS, show)
 
     async def build_database_page(self, name: str) -> None:
         """Build the page of one database."""
-        header = add_page_frame(name)
+        header = add_page_header_and_layout(name)
         try:
             database = await asyncio.to_thread(self._connect_to_database, name)
         except Error as error:
-            show_problems(ui.column(), [str(error)])
+            show_error_messages(ui.column(), [str(error)])
             return
         makers: dict[str, Callable[[], _Tab]] = {
             "Tables": lambda: TablesTab(database, self._downloads),
@@ -155,13 +159,15 @@ class WebPages:
         _add_tabs(header, panels, makers)
 
     def _add_database_overview(self, name: str, panel: ui.column) -> None:
-        monitor = self._monitor
+        monitor = self._system_monitor
         problems = ui.column().classes("w-full gap-1 empty:hidden")
         with ui.row().classes("w-full items-stretch"):
-            world = ui.echart(self._world_map_options([])).classes("flex-1 self-center h-48 min-w-[18rem]")
+            world = ui.echart(self._world_map_chart_options([])).classes(
+                "flex-1 self-center h-48 min-w-[18rem]"
+            )
             with ui.column().classes("flex-[2.6] min-w-[18rem]"):
                 grid = Grid(ACTOR_GRID_COLUMNS, **{":getRowId": "p => p.data.actor"})
-        charts: dict[str, Callable[[ActorRates], float]] = {
+        charts: dict[str, Callable[[ActorQueryRates], float]] = {
             "Queries per second": lambda one: one.queries_per_second,
             "Mean latency (ms)": lambda one: (
                 1000 * one.seconds / one.queries_per_second if one.queries_per_second else 0.0
@@ -179,15 +185,19 @@ class WebPages:
             copies = monitor.primary_and_replica_statuses(name)
             if not panel.visible:
                 return
-            show_problems(problems, [f"{one.actor}: {problem}" for one in copies for problem in one.problems])
-            update_chart(world, self._world_map_options(copies))
+            show_error_messages(
+                problems, [f"{one.actor}: {problem}" for one in copies for problem in one.problems]
+            )
+            update_chart(world, self._world_map_chart_options(copies))
             grid.set_rows([_actor_grid_row(one) for one in copies])
             for title, value in charts.items():
-                update_chart(drawn[title], line_chart_options(title, monitor.chart_series(name, value)))
+                update_chart(
+                    drawn[title], line_chart_options(title, monitor.query_load_chart_series(name, value))
+                )
 
-        ui.timer(_REFRESH_SECONDS, show)
+        ui.timer(_PAGE_REFRESH_INTERVAL_SECONDS, show)
 
-    def _world_map_options(self, copies: Sequence[ActorStatus]) -> dict[str, Any]:
+    def _world_map_chart_options(self, copies: Sequence[ActorStatus]) -> dict[str, Any]:
         """Return the chart options for a world map, drawn from city locations, that marks the primary and replicas."""
         sizes = {one.region: 11 for one in copies} | {
             one.region: 20 for one in copies if one.role == "primary"
@@ -206,17 +216,17 @@ class WebPages:
             "xAxis": {"min": -180, "max": 180, **hidden},
             "yAxis": {"min": -60, "max": 75, **hidden},
             "series": [
-                {"type": "scatter", "data": WORLD_MAP_POINTS, "symbolSize": 2, "silent": True,
+                {"type": "scatter", "data": WORLD_MAP_CITY_COORDINATES, "symbolSize": 2, "silent": True,
                 "itemStyle": {"color": CHART_GRAY_COLOR}},
                 {"type": "scatter", "data": places, "label": label},
             ],
         }  # fmt: skip
 
 
-WORLD_MAP_POINTS: Final = [[round(one[4], 1), round(one[3], 1)] for one in cities()]
+WORLD_MAP_CITY_COORDINATES: Final = [[round(one[4], 1), round(one[3], 1)] for one in cities()]
 
 
-LOAD_GRID_COLUMNS: Final = (
+DATABASE_LIST_GRID_COLUMNS: Final = (
     text_column("database", "database", flex=2, minWidth=160),
     text_column("region", "primary region", minWidth=140),
     text_column("place", "runs in"),
@@ -267,7 +277,7 @@ def _actor_grid_row(one: ActorStatus) -> dict[str, object]:
     }  # fmt: skip
 
 
-def _database_load_row(one: DatabaseLoad, place: str) -> dict[str, object]:
+def _database_list_grid_row(one: DatabaseLoad, place: str) -> dict[str, object]:
     return {
         "database": one.database, "region": one.region, "place": place, "queries": round(one.queries_per_second, 1),
         "near": round(100 * one.replica_query_fraction), "ms": round(1000 * one.seconds, 2),

@@ -15,11 +15,11 @@ from raylite.policies.errors import Error
 
 ResultT = TypeVar("ResultT")
 CHART_GRAY_COLOR: Final = "#8888"
-INPUT_FIELD_PROPS: Final = "dense outlined options-dense"
+INPUT_FIELD_STYLE_PROPS: Final = "dense outlined options-dense"
 """The style properties of the web UI's input fields, in the syntax of Quasar, the component library of NiceGUI."""
 
 
-def add_page_frame(name: str) -> ui.header:
+def add_page_header_and_layout(name: str) -> ui.header:
     """Add the header of a web UI page and return it. The rest of the page is a column that fills the window."""
     ui.dark_mode(None)
     ui.query(".q-page").classes("flex flex-col")
@@ -42,7 +42,7 @@ def add_toolbar_button(title: str, icon: str, on_click: Callable[[], object]) ->
 
 def add_table_dropdown() -> ui.select:
     """Add a searchable drop-down list for choosing a table. The caller fills in the table names."""
-    return ui.select([], label="Table", with_input=True).props(INPUT_FIELD_PROPS).classes("w-64")
+    return ui.select([], label="Table", with_input=True).props(INPUT_FIELD_STYLE_PROPS).classes("w-64")
 
 
 def add_large_statistic(value: str, title: str) -> None:
@@ -52,7 +52,7 @@ def add_large_statistic(value: str, title: str) -> None:
         ui.label(title).classes("text-xs")
 
 
-def show_problems(place: ui.column, problems: Sequence[str]) -> None:
+def show_error_messages(place: ui.column, problems: Sequence[str]) -> None:
     """Replace the contents of a page element with the first ten of these error messages."""
     place.clear()
     with place:

@@ -11,7 +11,7 @@ from typing import Final
 from raylite.router.cli.status.insights import fetch_query_insights
 from raylite.router.cli.ui.grids import Grid, number_column, text_column
 from raylite.router.cli.ui.parts import add_toolbar, add_toolbar_button, run_or_show_error
-from raylite.router.cli.ui.table_sql import UI_QUERY_COMMENT
+from raylite.router.cli.ui.table_sql import UI_QUERY_MARKER_COMMENT
 
 _GRID_COLUMNS: Final = (
     text_column("query", "query", flex=4, minWidth=280),
@@ -44,6 +44,6 @@ class QueriesTab:
                     "scans": ", ".join(one.scans), "index": one.index,
                 }
                 for one in await run_or_show_error(partial(fetch_query_insights, self._database_name)) or ()
-                if not one.text.startswith(UI_QUERY_COMMENT)
+                if not one.text.startswith(UI_QUERY_MARKER_COMMENT)
             ]
         )  # fmt: skip

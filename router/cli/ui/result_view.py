@@ -13,11 +13,11 @@ from nicegui import ui
 from raylite.policies.query import Value
 from raylite.router.cli.ui.downloads import (
     SUFFIXES_BY_DOWNLOAD_FORMAT,
-    Downloads,
+    PendingDownloads,
     add_download_button,
     write_rows,
 )
-from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
+from raylite.router.cli.ui.grids import ROWS_PER_PAGE, Pager, SqliteRowsGrid
 from raylite.router.cli.ui.parts import add_toolbar
 from raylite.router.cli.ui.table_sql import Column, SortOrder
 from raylite.router.cli.ui.values import sort_key
@@ -29,12 +29,12 @@ class ResultView:
     Sorting and downloads cover all rows, not only the current page.
     """
 
-    def __init__(self, downloads: Downloads, filename: str) -> None:
+    def __init__(self, downloads: PendingDownloads, filename: str) -> None:
         self._downloads, self._download_filename = downloads, filename
         self._columns: Sequence[str] = ()
         self._unsorted_rows: Sequence[Sequence[Value]] = ()
-        self._rows: Sequence[Sequence[Value]] = ()
-        self._grid = DataGrid(self._sort)
+        self._rows_in_display_order: Sequence[Sequence[Value]] = ()
+        self._grid = SqliteRowsGrid(self._sort)
         with add_toolbar():
             self._pager = Pager(self._show_current_page)
             ui.space()
@@ -43,15 +43,19 @@ class ResultView:
 
     def show(self, columns: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
         """Show a new query result in the grid. Several columns may have the same name."""
-        self._columns, self._unsorted_rows, self._rows = columns, rows, rows
+        self._columns, self._unsorted_rows, self._rows_in_display_order = columns, rows, rows
         self._pager.clear()
         self._download_button.enabled = bool(columns)
         self._grid.set_columns_and_rows([*map(Column, columns)], self._current_page_rows() if columns else {})
 
     def _current_page_rows(self) -> dict[str, Sequence[Value]]:
         offset = self._pager.offset
-        rows = self._rows[offset : offset + PAGE_ROWS]
-        self._pager.show_position(len(rows), len(self._rows), has_more=offset + PAGE_ROWS < len(self._rows))
+        rows = self._rows_in_display_order[offset : offset + ROWS_PER_PAGE]
+        self._pager.show_row_range(
+            len(rows),
+            len(self._rows_in_display_order),
+            has_more=offset + ROWS_PER_PAGE < len(self._rows_in_display_order),
+        )
         return {str(number): row for number, row in enumerate(rows, offset)}
 
     async def _show_current_page(self) -> None:
@@ -59,15 +63,17 @@ class ResultView:
         self._grid.scroll_to_top()
 
     async def _sort(self, sort: SortOrder | None) -> None:
-        self._rows, self._pager.offset = self._unsorted_rows, 0
+        self._rows_in_display_order, self._pager.offset = self._unsorted_rows, 0
         if sort is not None and sort.column < len(self._columns):
-            self._rows = sorted(
-                self._rows, key=lambda row: sort_key(row[sort.column]), reverse=sort.descending
+            self._rows_in_display_order = sorted(
+                self._rows_in_display_order,
+                key=lambda row: sort_key(row[sort.column]),
+                reverse=sort.descending,
             )
         await self._show_current_page()
 
     async def _download(self, form: str) -> None:
-        write = partial(write_rows, form=form, columns=self._columns, batches=[self._rows])
+        write = partial(write_rows, form=form, columns=self._columns, batches=[self._rows_in_display_order])
         await self._downloads.start_download(
             f"{self._download_filename}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write
         )

@@ -12,7 +12,7 @@ from typing import Final
 from nicegui import ui
 
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
-from raylite.router.cli.ui.downloads import Downloads, add_download_button
+from raylite.router.cli.ui.downloads import PendingDownloads, add_download_button
 from raylite.router.cli.ui.grids import Grid, text_column
 from raylite.router.cli.ui.parts import add_table_dropdown, add_toolbar, add_toolbar_button, run_or_show_error
 from raylite.router.cli.ui.table_sql import (
@@ -29,7 +29,7 @@ _CREATE_STATEMENTS_SQL: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name
 AND {EXCLUDE_VECTOR_OBJECTS_SQL} ORDER BY type = 'trigger', type = 'index', name"""
 _FOREIGN_KEYS_SQL: Final = 'SELECT "from", "table", "to", on_delete FROM pragma_foreign_key_list(?)'
 _GRID_COLUMNS: Final = ("column", "type", "constraints", "default", "references")
-_EXPORT_CHOICES: Final = {
+_EXPORT_OPTIONS_BY_MENU_LABEL: Final = {
     "Schema as SQL": ("-schema.sql", False),
     "Database as SQL": (".sql", True),
     "Database as SQLite file": (".sqlite", True),
@@ -77,13 +77,13 @@ def _format_constraints(column: Column) -> str:
 class SchemaTab:
     """The tab that shows the schema of one table at a time, and offers the whole database for download."""
 
-    def __init__(self, database: Database, downloads: Downloads) -> None:
+    def __init__(self, database: Database, downloads: PendingDownloads) -> None:
         self._database, self._downloads = database, downloads
         with add_toolbar():
             self._table_dropdown = add_table_dropdown().on_value_change(self._show_schema)
             add_toolbar_button("Refresh", "refresh", self.refresh)
             ui.space()
-            add_download_button(_EXPORT_CHOICES, self._download)
+            add_download_button(_EXPORT_OPTIONS_BY_MENU_LABEL, self._download_database_export)
         self._grid = Grid([text_column(name, name) for name in _GRID_COLUMNS])
         self._schema_sql_label = ui.label().classes(
             "w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10"
@@ -108,8 +108,8 @@ class SchemaTab:
             self._grid.set_rows(schema.columns if schema else ())
             self._schema_sql_label.text = schema.sql if schema else ""
 
-    async def _download(self, choice: str) -> None:
-        ending, has_rows = _EXPORT_CHOICES[choice]
+    async def _download_database_export(self, choice: str) -> None:
+        ending, has_rows = _EXPORT_OPTIONS_BY_MENU_LABEL[choice]
         await self._downloads.start_download(
             self._database.name + ending, partial(self._database.export, data=has_rows)
         )

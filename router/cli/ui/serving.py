@@ -21,13 +21,13 @@ from starlette.responses import PlainTextResponse, RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.router.cli.session import CliSession
-from raylite.router.cli.ui.downloads import DOWNLOAD_ROUTE, Downloads
+from raylite.router.cli.ui.downloads import DOWNLOAD_ROUTE, PendingDownloads
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.pages import WebPages
 from raylite.router.client import api
 
 ACCESS_KEY_COOKIE_NAME: Final = "raylite-ui"
-BROWSER_RECONNECT_SECONDS: Final = 60.0
+BROWSER_RECONNECT_TIMEOUT_SECONDS: Final = 60.0
 """How long a browser may stay disconnected. After that it reloads the page, and loses its filters and SQL text."""
 
 
@@ -63,10 +63,12 @@ class AccessKeyMiddleware:
 def build_asgi_app(monitor: SystemMonitor, key: str) -> FastAPI:
     """Return the ASGI application of the web pages, protected by this key."""
     app = FastAPI(openapi_url=None)
-    downloads = Downloads()
+    downloads = PendingDownloads()
     app.add_api_route(DOWNLOAD_ROUTE, downloads.send_file)
     WebPages(monitor, api.connect, api.settings().regions, downloads)
-    ui.run_with(app, title="raylite", show_welcome_message=False, reconnect_timeout=BROWSER_RECONNECT_SECONDS)
+    ui.run_with(
+        app, title="raylite", show_welcome_message=False, reconnect_timeout=BROWSER_RECONNECT_TIMEOUT_SECONDS
+    )
     app.add_middleware(AccessKeyMiddleware, key=key)
     return app
 
@@ -74,7 +76,7 @@ def build_asgi_app(monitor: SystemMonitor, key: str) -> FastAPI:
 def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None]) -> None:
     """Serve the web pages until Ctrl-C. `ready` is called with the URL to open."""
     monitor, key = (
-        SystemMonitor(partial(session.status_with_load_sample, ""), session.database_page),
+        SystemMonitor(partial(session.status_with_busiest_databases, ""), session.list_databases),
         secrets.token_urlsafe(16),
     )
     app = build_asgi_app(monitor, key)

@@ -15,8 +15,8 @@ from raylite.policies.errors import Error, ParameterError
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.sql.splitting import statements
 from raylite.router.cli.printing.wording import count_with_noun
-from raylite.router.cli.ui.downloads import Downloads
-from raylite.router.cli.ui.parts import add_toolbar, add_toolbar_button, show_problems
+from raylite.router.cli.ui.downloads import PendingDownloads
+from raylite.router.cli.ui.parts import add_toolbar, add_toolbar_button, show_error_messages
 from raylite.router.cli.ui.result_view import ResultView
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Result
@@ -41,7 +41,7 @@ def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[lis
 class SqlTab:
     """The tab with a SQL editor and its results. Each statement commits separately."""
 
-    def __init__(self, database: Database, downloads: Downloads) -> None:
+    def __init__(self, database: Database, downloads: PendingDownloads) -> None:
         self._database = database
         self._results: list[Result] = []
         self._editor = ui.codemirror(
@@ -76,13 +76,13 @@ class SqlTab:
             return
         self._run_button.enabled = False
         self._set_results([], "")
-        show_problems(self._error_panel, [])
+        show_error_messages(self._error_panel, [])
         try:
             self._set_results(
                 *await asyncio.to_thread(run_sql, self._database, self._editor.value, explain=explain)
             )
         except Error as error:
-            show_problems(self._error_panel, [str(error)])
+            show_error_messages(self._error_panel, [str(error)])
         finally:
             self._run_button.enabled = True
 

@@ -14,12 +14,12 @@ from raylite.router.cli.ui.values import MAX_CELL_LENGTH, parse_cell_input
 from raylite.router.client.sync import Database, Past
 
 DatabaseOrPastState = Database | Past
-PageRow = Sequence[Value]
+KeyAndCellValues = Sequence[Value]
 """A row of the table browser's page query: the values of the key columns, and then the values to display."""
 
-UI_QUERY_COMMENT: Final = "/* raylite ui */ "
+UI_QUERY_MARKER_COMMENT: Final = "/* raylite ui */ "
 """The SQL comment that marks the web UI's own queries, so that the Queries tab can leave them out."""
-FILTER_OPERATORS: Final = {
+SQL_TEMPLATE_BY_FILTER_OPERATOR: Final = {
     "=": "{} IS ?",
     "≠": "{} IS NOT ?",
     "<": "{} < ?",
@@ -33,7 +33,7 @@ FILTER_OPERATORS: Final = {
 }
 _TEXT_SEARCH_OPERATORS: Final = ("contains", "starts with")
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
-_XINFO_HIDDEN_COLUMN_CODE: Final = 1
+_TABLE_XINFO_HIDDEN_COLUMN_CODE: Final = 1
 """The value of `hidden` in `PRAGMA table_xinfo` for a virtual table's hidden column.
 
 Generated columns have higher values.
@@ -82,7 +82,7 @@ class SortOrder(NamedTuple):
 
 @dataclass(frozen=True)
 class RowFilter:
-    """A condition on a column. `operator` is a key of `FILTER_OPERATORS`, and `text` is what the user typed."""
+    """A condition on a column. `operator` is a key of `SQL_TEMPLATE_BY_FILTER_OPERATOR`, and `text` is what the user typed."""
 
     column: Column
     operator: str
@@ -94,7 +94,7 @@ class RowFilter:
     @property
     def params(self) -> tuple[Value, ...]:
         """The values to bind to the filter's SQL condition."""
-        if "?" not in FILTER_OPERATORS[self.operator]:
+        if "?" not in SQL_TEMPLATE_BY_FILTER_OPERATOR[self.operator]:
             return ()
         return (
             self.text
@@ -119,7 +119,7 @@ class Table:
         Long values are truncated to just above the length that a grid cell shows.
         """
         text, params = self._select_sql(
-            [*map(_qualify_column, self.key_columns), *map(_cell_value_sql, self.columns)], filters, sort
+            [*map(_qualify_column, self.key_columns), *map(_displayed_value_sql, self.columns)], filters, sort
         )
         return BoundSql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
 
@@ -127,7 +127,7 @@ class Table:
         """Build the query for the complete values of all matching rows."""
         return self._select_sql([_qualify_column(column.name) for column in self.columns], filters, sort)
 
-    def rows_with_keys_sql(self, limit: int) -> BoundSql:
+    def select_keys_and_values_sql(self, limit: int) -> BoundSql:
         """Build the query for the key and the complete values of the first `limit` rows."""
         names = (*self.key_columns, *(column.name for column in self.columns))
         return BoundSql(
@@ -145,17 +145,17 @@ class Table:
         row = f"({names}) VALUES ({marks})" if values else "DEFAULT VALUES"
         return BoundSql(f"INSERT INTO {quote_identifier(self.name)} {row}", tuple(values.values()))
 
-    def update_sql(self, row: PageRow, column: str, value: Value) -> BoundSql:
+    def update_sql(self, row: KeyAndCellValues, column: str, value: Value) -> BoundSql:
         """Build the UPDATE of one value in one row."""
-        where, params = self._row_condition(row)
+        where, params = self._same_row_condition(row)
         assignment = f"{quote_identifier(column)} = ?{len(params) + 1}"
         return BoundSql(
             f"UPDATE {quote_identifier(self.name)} AS t SET {assignment} WHERE {where}", (*params, value)
         )
 
-    def delete_sql(self, row: PageRow) -> BoundSql:
+    def delete_sql(self, row: KeyAndCellValues) -> BoundSql:
         """Build the DELETE of one row."""
-        where, params = self._row_condition(row)
+        where, params = self._same_row_condition(row)
         return BoundSql(f"DELETE FROM {quote_identifier(self.name)} AS t WHERE {where}", params)
 
     def _select_sql(
@@ -170,12 +170,13 @@ class Table:
 
     def _from_where_clause(self, filters: Sequence[RowFilter]) -> BoundSql:
         where = " AND ".join(
-            FILTER_OPERATORS[one.operator].format(_qualify_column(one.column.name)) for one in filters
+            SQL_TEMPLATE_BY_FILTER_OPERATOR[one.operator].format(_qualify_column(one.column.name))
+            for one in filters
         )
         params = tuple(value for one in filters for value in one.params)
         return BoundSql(f"FROM {quote_identifier(self.name)} AS t{where and f' WHERE {where}'}", params)
 
-    def _row_condition(self, row: PageRow) -> BoundSql:
+    def _same_row_condition(self, row: KeyAndCellValues) -> BoundSql:
         """Return a WHERE condition that matches this row, but not another row that has since been given its rowid.
 
         SQLite reuses the rowid of a deleted row, and VACUUM renumbers rows. So the primary key must match too, or
@@ -195,10 +196,10 @@ class Table:
             else:
                 marks.append(mark)
                 params.append(value)
-        shown = ", ".join(_cell_value_sql(column) for column, _ in compared)
-        return BoundSql(f"{self._key_condition()} AND ({shown}) IS ({', '.join(marks)})", params)
+        shown = ", ".join(_displayed_value_sql(column) for column, _ in compared)
+        return BoundSql(f"{self._key_equals_condition()} AND ({shown}) IS ({', '.join(marks)})", params)
 
-    def _key_condition(self) -> str:
+    def _key_equals_condition(self) -> str:
         # A primary key can distinguish texts that its column's collation does not. The first test uses the index.
         assert self.key_columns, "only rows with a key can be changed"
         return " AND ".join(
@@ -212,7 +213,7 @@ def _qualify_column(column: str) -> str:
     return f"t.{quote_identifier(column)}"
 
 
-def _cell_value_sql(column: Column) -> str:
+def _displayed_value_sql(column: Column) -> str:
     name = _qualify_column(column.name)
     return f"CASE WHEN octet_length({name}) > {MAX_CELL_LENGTH} THEN {_truncated_value_sql(name)} ELSE {name} END"
 
@@ -239,7 +240,7 @@ def describe_table(source: DatabaseOrPastState, name: str) -> Table:
             int(position or 0), bool(hidden),
         )
         for _, _, column, declared, not_null, default, position, hidden in found
-        if hidden != _XINFO_HIDDEN_COLUMN_CODE
+        if hidden != _TABLE_XINFO_HIDDEN_COLUMN_CODE
     )  # fmt: skip
     kind, without_rowid = found[0][:2]
     if kind == "view":
@@ -255,4 +256,8 @@ def describe_table(source: DatabaseOrPastState, name: str) -> Table:
 
 def fetch_rows(source: DatabaseOrPastState, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
     """Run a statement and return its rows."""
-    return source.prepare(InternalSqlText(UI_QUERY_COMMENT + sql.text)).bind(*sql.params).raw(timeout=timeout)
+    return (
+        source.prepare(InternalSqlText(UI_QUERY_MARKER_COMMENT + sql.text))
+        .bind(*sql.params)
+        .raw(timeout=timeout)
+    )

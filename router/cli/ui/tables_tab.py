@@ -18,25 +18,25 @@ from nicegui import ui
 from raylite.policies.errors import Error
 from raylite.policies.query import InternalSqlText, Value
 from raylite.router.cli.printing.wording import count_with_noun
-from raylite.router.cli.ui.dialogs import ask_for_row, confirm
+from raylite.router.cli.ui.dialogs import ask_for_new_row_and_insert, confirm
 from raylite.router.cli.ui.downloads import (
     SUFFIXES_BY_DOWNLOAD_FORMAT,
-    Downloads,
+    PendingDownloads,
     add_download_button,
     write_rows,
 )
 from raylite.router.cli.ui.filter_bar import FilterBar
-from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
+from raylite.router.cli.ui.grids import ROWS_PER_PAGE, Pager, SqliteRowsGrid
 from raylite.router.cli.ui.parts import (
-    INPUT_FIELD_PROPS,
+    INPUT_FIELD_STYLE_PROPS,
     add_table_dropdown,
     add_toolbar,
     add_toolbar_button,
     run_or_show_error,
-    show_problems,
+    show_error_messages,
 )
 from raylite.router.cli.ui.table_sql import (
-    UI_QUERY_COMMENT,
+    UI_QUERY_MARKER_COMMENT,
     BoundSql,
     DatabaseOrPastState,
     SortOrder,
@@ -55,21 +55,23 @@ ROW_COUNT_TIMEOUT_SECONDS: Final = 5.0
 class TablesTab:
     """The tab that browses and edits a table. It can also show an earlier state, which is read-only."""
 
-    def __init__(self, database: Database, downloads: Downloads) -> None:
+    def __init__(self, database: Database, downloads: PendingDownloads) -> None:
         self._database, self._downloads = database, downloads
         self._database_or_past_state: DatabaseOrPastState = database
         self._requested_table_name: str | None = None
         self._table: Table | None = None
         self._sort_order: SortOrder | None = None
-        self._rows: dict[str, Sequence[Value]] = {}
+        self._page_rows_by_grid_id: dict[str, Sequence[Value]] = {}
         self._total_row_count: int | None = None
         self._selected_row_ids: list[str] = []
-        self._has_grid_columns = False
-        self._lock = asyncio.Lock()  # requests take effect in the order of the clicks
+        self._are_grid_columns_set = False
+        self._user_action_lock = asyncio.Lock()  # requests take effect in the order of the clicks
         with add_toolbar():
             self._table_dropdown = add_table_dropdown().on_value_change(self._on_table_chosen)
             self._as_of_time_input = (
-                ui.input("As of (time or bookmark)").props(f"{INPUT_FIELD_PROPS} clearable").classes("w-80")
+                ui.input("As of (time or bookmark)")
+                .props(f"{INPUT_FIELD_STYLE_PROPS} clearable")
+                .classes("w-80")
             )
             self._as_of_time_input.on("keydown.enter", self.refresh).on("clear", self.refresh)
             add_toolbar_button("Refresh", "refresh", self.refresh)
@@ -79,18 +81,18 @@ class TablesTab:
             self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
         self._filter_bar = FilterBar(self._reload_from_first_page)
         self._error_panel = ui.column().classes("w-full empty:hidden")
-        self._grid = DataGrid(self._set_sort)
-        self._grid.on_selection(self._on_rows_selected)
-        self._grid.element.on("cellEditRequest", self._on_cell_edited, ["rowId", "colId", "newValue"])
+        self._grid = SqliteRowsGrid(self._set_sort)
+        self._grid.on_row_selection_change(self._on_rows_selected)
+        self._grid.ag_grid_element.on("cellEditRequest", self._on_cell_edited, ["rowId", "colId", "newValue"])
         with add_toolbar():
             self._pager = Pager(self._show_current_page)
             ui.space()
-            self._hint_label = ui.label().classes("text-xs opacity-70")
+            self._editing_hint_label = ui.label().classes("text-xs opacity-70")
         self._open_table(None, database)
 
     async def refresh(self) -> None:
         """Read the list of tables and the current page again."""
-        async with self._lock:
+        async with self._user_action_lock:
             moment = (self._as_of_time_input.value or "").strip()
             try:
                 source = await asyncio.to_thread(self._database.at, moment) if moment else self._database
@@ -105,7 +107,7 @@ class TablesTab:
                 table = None if name is None else await asyncio.to_thread(describe_table, source, name)
             except Error as error:
                 self._open_table(None, self._database)
-                show_problems(self._error_panel, [str(error)])
+                show_error_messages(self._error_panel, [str(error)])
                 return
             self._open_table(table, source)
             await self._load_page()
@@ -125,17 +127,22 @@ class TablesTab:
         if not is_same:
             self._filter_bar.reset(table.columns if table else ())
         if not is_same or was_editable != self._is_editable:
-            self._sort_order, self._rows, self._selected_row_ids, self._has_grid_columns = None, {}, [], False
+            (
+                self._sort_order,
+                self._page_rows_by_grid_id,
+                self._selected_row_ids,
+                self._are_grid_columns_set,
+            ) = None, {}, [], False
             self._pager.clear()
             self._grid.set_columns_and_rows((), {})
         self._add_row_button.enabled, self._download_button.enabled = self._is_editable, table is not None
         self._on_rows_selected(self._selected_row_ids)
         if self._is_editable:
-            self._hint_label.text = f"Double-click a cell to edit it. {CELL_INPUT_HINT}"
+            self._editing_hint_label.text = f"Double-click a cell to edit it. {CELL_INPUT_HINT}"
         elif isinstance(source, Past):
-            self._hint_label.text = f"Read-only state at bookmark {source.bookmark}"
+            self._editing_hint_label.text = f"Read-only state at bookmark {source.bookmark}"
         else:
-            self._hint_label.text = "Read-only: these rows have no key." if table else ""
+            self._editing_hint_label.text = "Read-only: these rows have no key." if table else ""
 
     @property
     def _is_editable(self) -> bool:
@@ -157,45 +164,45 @@ class TablesTab:
         await self._count_matching_rows()
 
     async def _show_current_page(self) -> None:
-        async with self._lock:
+        async with self._user_action_lock:
             await self._load_page()
             self._grid.scroll_to_top()
 
     async def _load_page(self) -> None:
-        show_problems(self._error_panel, [])
+        show_error_messages(self._error_panel, [])
         if (table := self._table) is None:
-            self._hint_label.text = "This database has no tables. Create one in the SQL tab."
+            self._editing_hint_label.text = "This database has no tables. Create one in the SQL tab."
             return
         offset, found = self._pager.offset, []
         try:
-            sql = table.page_sql(self._filter_bar.active_filters, self._sort_order, PAGE_ROWS + 1, offset)
+            sql = table.page_sql(self._filter_bar.active_filters, self._sort_order, ROWS_PER_PAGE + 1, offset)
             found = await asyncio.to_thread(fetch_rows, self._database_or_past_state, sql)
         except Error as error:
-            show_problems(self._error_panel, [str(error)])
+            show_error_messages(self._error_panel, [str(error)])
             self._total_row_count = None
         else:
             if offset and not found:  # the rows of this page were deleted
                 self._pager.offset = 0
                 await self._load_page()
                 return
-            if len(found) <= PAGE_ROWS:
+            if len(found) <= ROWS_PER_PAGE:
                 self._total_row_count = offset + len(found)
             elif self._total_row_count is not None and self._total_row_count < offset + len(
                 found
             ):  # the table has grown
                 self._total_row_count = None
-        split, has_more = len(table.key_columns), len(found) > PAGE_ROWS
-        self._rows = {
-            _row_id(table.name, row[:split] or number): row
-            for number, row in enumerate(found[:PAGE_ROWS], offset)
+        split, has_more = len(table.key_columns), len(found) > ROWS_PER_PAGE
+        self._page_rows_by_grid_id = {
+            _grid_row_id(table.name, row[:split] or number): row
+            for number, row in enumerate(found[:ROWS_PER_PAGE], offset)
         }
-        cells = {key: row[split:] for key, row in self._rows.items()}
-        if self._has_grid_columns:
+        cells = {key: row[split:] for key, row in self._page_rows_by_grid_id.items()}
+        if self._are_grid_columns_set:
             self._grid.show_rows(cells)
         else:
             self._grid.set_columns_and_rows(table.columns, cells, editable=self._is_editable)
-        self._has_grid_columns = True
-        self._pager.show_position(len(cells), self._total_row_count, has_more=has_more)
+        self._are_grid_columns_set = True
+        self._pager.show_row_range(len(cells), self._total_row_count, has_more=has_more)
 
     async def _count_matching_rows(self) -> None:
         """Count the matching rows and show the total. The count runs outside the lock, because it can be slow."""
@@ -210,21 +217,27 @@ class TablesTab:
             found = await asyncio.to_thread(
                 fetch_rows, source, table.count_sql(filters), ROW_COUNT_TIMEOUT_SECONDS
             )
-            async with self._lock:
+            async with self._user_action_lock:
                 if (
                     asked == (self._table, self._database_or_past_state, self._filter_bar.active_filters)
                     and self._total_row_count is None
                 ):
                     self._total_row_count = int(found[0][0] or 0)
-                    has_more = self._pager.offset + PAGE_ROWS < self._total_row_count
-                    self._pager.show_position(len(self._rows), self._total_row_count, has_more=has_more)
+                    has_more = self._pager.offset + ROWS_PER_PAGE < self._total_row_count
+                    self._pager.show_row_range(
+                        len(self._page_rows_by_grid_id), self._total_row_count, has_more=has_more
+                    )
 
     def _on_rows_selected(self, ids: list[str]) -> None:
         self._selected_row_ids = ids
         self._delete_button.enabled = bool(ids) and self._is_editable
 
     async def _on_cell_edited(self, event: Any) -> None:
-        table, row, text = self._table, self._rows.get(event.args["rowId"]), event.args.get("newValue") or ""
+        table, row, text = (
+            self._table,
+            self._page_rows_by_grid_id.get(event.args["rowId"]),
+            event.args.get("newValue") or "",
+        )
         if table is None or row is None or not self._is_editable:
             ui.notify("Not saved: the row is no longer on this page.", type="warning")
             return
@@ -247,7 +260,7 @@ class TablesTab:
         if (table := self._table) is None:
             return
 
-        changes = await ask_for_row(
+        changes = await ask_for_new_row_and_insert(
             table, lambda values: self._run_in_transaction([table.insert_sql(values)])
         )
         if changes is not None:
@@ -257,7 +270,11 @@ class TablesTab:
     async def _delete_selected_rows(self) -> None:
         if (table := self._table) is None:
             return
-        rows = [self._rows[one] for one in self._selected_row_ids if one in self._rows]
+        rows = [
+            self._page_rows_by_grid_id[one]
+            for one in self._selected_row_ids
+            if one in self._page_rows_by_grid_id
+        ]
         if rows and await confirm(f"Delete {count_with_noun(len(rows), 'row')} from {table.name}?", "Delete"):
             if (
                 changes := await self._write_or_show_error([table.delete_sql(row) for row in rows])
@@ -270,7 +287,7 @@ class TablesTab:
 
     async def _write_or_show_error(self, statements: Sequence[BoundSql]) -> int | None:
         """Run statements in one transaction. Return the number of changes, or None after showing an error."""
-        async with self._lock:
+        async with self._user_action_lock:
             return await run_or_show_error(partial(self._run_in_transaction, statements))
 
     def _run_in_transaction(self, statements: Sequence[BoundSql]) -> int:
@@ -293,11 +310,15 @@ class TablesTab:
 def _write_table_to_file(
     source: DatabaseOrPastState, table: Table, sql: BoundSql, form: str, path: Path
 ) -> None:
-    with source.prepare(InternalSqlText(UI_QUERY_COMMENT + sql.text)).bind(*sql.params).stream() as stream:
+    with (
+        source.prepare(InternalSqlText(UI_QUERY_MARKER_COMMENT + sql.text))
+        .bind(*sql.params)
+        .stream() as stream
+    ):
         write_rows(path, form, [column.name for column in table.columns], stream)
 
 
-def _row_id(table: str, key: object) -> str:
+def _grid_row_id(table: str, key: object) -> str:
     """Return a hash of a row's key, which identifies the row in the browser's grid.
 
     The key itself stays on the server, where no conversion to JavaScript can change it.

@@ -12,10 +12,10 @@ from nicegui import ui
 
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.ui.dialogs import ask_for_text, confirm
-from raylite.router.cli.ui.difference import MAX_COMPARED_ROWS, compare_table
-from raylite.router.cli.ui.downloads import Downloads
+from raylite.router.cli.ui.difference import MAX_COMPARED_ROWS, diff_table_versions
+from raylite.router.cli.ui.downloads import PendingDownloads
 from raylite.router.cli.ui.parts import (
-    INPUT_FIELD_PROPS,
+    INPUT_FIELD_STYLE_PROPS,
     add_table_dropdown,
     add_toolbar,
     add_toolbar_button,
@@ -33,11 +33,13 @@ class TimeTravelTab:
     The user enters a time or bookmark in a text field. The time slider only fills that field.
     """
 
-    def __init__(self, database: Database, downloads: Downloads) -> None:
-        self._database, self._undo_bookmark = database, ""
+    def __init__(self, database: Database, downloads: PendingDownloads) -> None:
+        self._database, self._bookmark_before_restore = database, ""
         with add_toolbar():
             self._restore_point_input = (
-                ui.input("Time (UTC) or bookmark").props(INPUT_FIELD_PROPS).classes("w-[34rem] max-w-full")
+                ui.input("Time (UTC) or bookmark")
+                .props(INPUT_FIELD_STYLE_PROPS)
+                .classes("w-[34rem] max-w-full")
             )
             self._time_slider = ui.slider(min=0, max=1, step=1).classes("flex-1 min-w-[12rem] mx-3")
             self._time_slider.on(
@@ -54,7 +56,7 @@ class TimeTravelTab:
             self._undo_label = ui.label().classes("text-sm [overflow-wrap:anywhere]")
             add_toolbar_button("Undo the restore", "undo", self._undo_restore)
         self._undo_toolbar.visible = False
-        self._summary_label = ui.label().classes("text-sm empty:hidden")
+        self._difference_summary_label = ui.label().classes("text-sm empty:hidden")
         self._difference_view = ResultView(downloads, "changes")
 
     async def refresh(self) -> None:
@@ -78,22 +80,26 @@ class TimeTravelTab:
         self._restore_point_input.value = format_time_us(time_us)
 
     @property
-    def _restore_point(self) -> str:
+    def _entered_restore_point(self) -> str:
         return str(self._restore_point_input.value or "").strip()
 
     async def _compare_with_present(self) -> None:
-        name, point, database = self._table_dropdown.value, self._restore_point, self._database
-        self._summary_label.text = ""
+        name, point, database = self._table_dropdown.value, self._entered_restore_point, self._database
+        self._difference_summary_label.text = ""
         self._difference_view.show((), ())
         if (
             name is None
-            or (found := await run_or_show_error(lambda: compare_table(database.at(point), database, name)))
+            or (
+                found := await run_or_show_error(
+                    lambda: diff_table_versions(database.at(point), database, name)
+                )
+            )
             is None
         ):
             return
         counts = Counter(row[0] for row in found.rows)
         limit = f" Only the first {MAX_COMPARED_ROWS:,} rows were compared." if found.is_partial else ""
-        self._summary_label.text = (
+        self._difference_summary_label.text = (
             f"Since {describe_point_in_time(point)}: {count_with_noun(counts['deleted'], 'row')} "
             f"deleted, {counts['added']:,} added, "
             f"{counts['changed']:,} changed.{limit}"
@@ -103,15 +109,15 @@ class TimeTravelTab:
     async def _fork(self) -> None:
         name = await ask_for_text("Name of the new database", "Fork")
         if name and (
-            fork := await run_or_show_error(partial(self._database.fork, name, self._restore_point))
+            fork := await run_or_show_error(partial(self._database.fork, name, self._entered_restore_point))
         ):
             ui.navigate.to(f"/database/{fork.name}")
 
     async def _restore(self) -> None:
-        await self._restore_to(self._restore_point)
+        await self._restore_to(self._entered_restore_point)
 
     async def _undo_restore(self) -> None:
-        await self._restore_to(self._undo_bookmark)
+        await self._restore_to(self._bookmark_before_restore)
 
     async def _restore_to(self, point: str) -> None:
         if (understood := await run_or_show_error(partial(describe_point_in_time, point))) is None:
@@ -120,7 +126,11 @@ class TimeTravelTab:
         if await confirm(question, "Restore") and (
             done := await run_or_show_error(partial(self._database.restore, point))
         ):
-            self._undo_bookmark, self._undo_toolbar.visible, self._summary_label.text = done.undo, True, ""
+            self._bookmark_before_restore, self._undo_toolbar.visible, self._difference_summary_label.text = (
+                done.undo,
+                True,
+                "",
+            )
             self._undo_label.text = (
                 f"The database was restored. Its previous state has the bookmark {done.undo}."
             )

@@ -67,7 +67,7 @@ def editable_text(value: Value, *, is_text: bool) -> str | None:
     )
 
 
-def value_kind(value: Value) -> str:
+def value_type_name(value: Value) -> str:
     """Return the kind of a SQLite value: `null`, `number`, `text` or `blob`."""
     if value is None:
         return "null"
@@ -76,4 +76,4 @@ def value_kind(value: Value) -> str:
 
 def sort_key(value: Value) -> tuple[int, int | float | str | bytes]:
     """Return a key that orders values as SQLite's BINARY collation does."""
-    return ("null", "number", "text", "blob").index(value_kind(value)), 0 if value is None else value
+    return ("null", "number", "text", "blob").index(value_type_name(value)), 0 if value is None else value

@@ -69,7 +69,7 @@ class Database(DatabaseOrSession):
         return self._inner
 
     @property
-    def _maintenance_timeout_seconds(self) -> float:
+    def _admin_operation_timeout_seconds(self) -> float:
         """How long a thread waits for a restore or verification. A low limit for queries does not shorten the wait."""
         longest = max(self._asker.config.max_query_seconds, DEFAULT_CONFIG.max_query_seconds)
         return longest + limits.ACTOR_START_TIMEOUT_SECONDS
@@ -117,7 +117,7 @@ class Database(DatabaseOrSession):
             db.batch([change.bind(-1, "ada"), change.bind(1, "grace")])
             ```
         """
-        return self._batch(statements, timeout)
+        return self._run_statement_batch(statements, timeout)
 
     def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
         """Run an SQL script on the primary, committing each statement separately. Stop at the first error.
@@ -279,7 +279,7 @@ class Database(DatabaseOrSession):
             print("To undo the restore, restore to", restored.undo)
             ```
         """
-        return background.run(self._inner.restore(moment), self._maintenance_timeout_seconds)
+        return background.run(self._inner.restore(moment), self._admin_operation_timeout_seconds)
 
     def fork(self, name: str, moment: Moment | None = None, *, placement: str = "auto") -> Database:
         """Create an independent copy of the database, from its current state or from an earlier state.
@@ -329,7 +329,7 @@ class Database(DatabaseOrSession):
             assert not db.verify().problems
             ```
         """
-        return run_read_only_coroutine(self._inner.verify(), self._maintenance_timeout_seconds)
+        return run_read_only_coroutine(self._inner.verify(), self._admin_operation_timeout_seconds)
 
     def span(self) -> TimeSpan:
         """Return the earliest and latest points in the database's history that `at`, `restore` and `fork` can use.
@@ -462,7 +462,7 @@ class Database(DatabaseOrSession):
             StatementError: A table does not exist.
             NotAllowed: A name belongs to a view, a virtual table or a table with a VIRTUAL generated column.
         """
-        self._alter_feed(FeedSettingsChange(enable=validate_table_names((table, *tables))), timeout)
+        self._alter_change_feed(FeedSettingsChange(enable=validate_table_names((table, *tables))), timeout)
 
     def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Stop recording the changes of some tables. The changes that were recorded stay readable.
@@ -475,7 +475,7 @@ class Database(DatabaseOrSession):
         Raises:
             StatementError: A table does not exist, and was never in the feed.
         """
-        self._alter_feed(FeedSettingsChange(disable=validate_table_names((table, *tables))), timeout)
+        self._alter_change_feed(FeedSettingsChange(disable=validate_table_names((table, *tables))), timeout)
 
     def set_change_retention(
         self,
@@ -494,9 +494,9 @@ class Database(DatabaseOrSession):
         Raises:
             ParameterError: A limit is negative or not a finite number.
         """
-        self._alter_feed(build_retention_change(keep_seconds, keep_bytes), timeout)
+        self._alter_change_feed(build_retention_change(keep_seconds, keep_bytes), timeout)
 
-    def _alter_feed(self, alteration: FeedSettingsChange, timeout: float | None) -> None:
+    def _alter_change_feed(self, alteration: FeedSettingsChange, timeout: float | None) -> None:
         self._run_blocking(partial(alter_feed, self._asker, alteration), timeout)
 
     def create_vector_index(
@@ -542,7 +542,7 @@ class Database(DatabaseOrSession):
         work = self._inner.create_vector_index(
             table, column, dimensions=dimensions, metric=metric, rebuild=rebuild, timeout=timeout
         )
-        return background.run(work, self._maintenance_timeout_seconds)
+        return background.run(work, self._admin_operation_timeout_seconds)
 
     def drop_vector_index(self, table: str, column: str, *, timeout: float | None = None) -> bool:
         """Drop the vector index of a column, and return whether it had one. The vectors stay in the table.
@@ -550,7 +550,7 @@ class Database(DatabaseOrSession):
         See `Database.create_vector_index` for the arguments.
         """
         work = self._inner.drop_vector_index(table, column, timeout=timeout)
-        return background.run(work, self._maintenance_timeout_seconds)
+        return background.run(work, self._admin_operation_timeout_seconds)
 
     def vector_indexes(self, *, timeout: float | None = None) -> list[VectorIndex]:
         """Return the database's vector indexes, ordered by table and column.
@@ -559,7 +559,7 @@ class Database(DatabaseOrSession):
             timeout: The time limit for the call, in seconds.
         """
         return run_read_only_coroutine(
-            self._inner.vector_indexes(timeout=timeout), self._maintenance_timeout_seconds
+            self._inner.vector_indexes(timeout=timeout), self._admin_operation_timeout_seconds
         )
 
     def load(

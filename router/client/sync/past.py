@@ -37,4 +37,4 @@ class Past(Queries):
 
         See `Database.batch` for the arguments and errors.
         """
-        return self._batch(statements, timeout)
+        return self._run_statement_batch(statements, timeout)

@@ -16,7 +16,7 @@ from raylite.router.execution.parameters import (
     validate_statement_iterable,
 )
 from raylite.router.execution.results import Result
-from raylite.router.features.vectors.search import build_search_statement, translating_search_errors
+from raylite.router.features.vectors.search import build_search_statement, translate_vector_search_errors
 
 
 class Queries(BlockingHandle):
@@ -119,10 +119,12 @@ class Queries(BlockingHandle):
             ```
         """
         text = build_search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
-        with translating_search_errors(table, column, vector):
+        with translate_vector_search_errors(table, column, vector):
             return Statement(AsyncStatement(self._asker, text), self._seconds).all(timeout=timeout)
 
-    def _batch(self, statements: Iterable[Statement | str], timeout: float | None) -> list[Result]:
+    def _run_statement_batch(
+        self, statements: Iterable[Statement | str], timeout: float | None
+    ) -> list[Result]:
         inner = [
             one.inner if isinstance(one, Statement) else one
             for one in validate_statement_iterable(statements)

@@ -10,7 +10,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as SqlStatement
-from raylite.router.client.deprecated import translate_answer_arguments
+from raylite.router.client.deprecated import query_mode_from_deprecated_args
 from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.sync.base import MIN_TIMEOUT_SECONDS
 from raylite.router.client.sync.queries import Queries
@@ -207,7 +207,7 @@ class Session(DatabaseOrSession):
 
         See `Database.batch` for the arguments and errors.
         """
-        return self._batch(statements, timeout)
+        return self._run_statement_batch(statements, timeout)
 
     def transaction(self) -> Transaction:
         """Create a transaction on the primary. After the commit, the session's queries see the transaction's writes.
@@ -249,7 +249,7 @@ class Session(DatabaseOrSession):
 
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
-        mode = translate_answer_arguments(mode, together, after, self.see)
+        mode = query_mode_from_deprecated_args(mode, together, after, self.see)
         seconds = self._resolve_timeout(timeout)
         began = boottime()
         return (

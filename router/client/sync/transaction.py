@@ -54,7 +54,7 @@ class Transaction(Queries):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._inner.is_over:
-            self._inner.asker.raise_if_error_hides_commit(error)
+            self._inner.asker.raise_if_failed_after_commit(error)
         elif kind is None:
             self.commit()
         else:
@@ -73,7 +73,7 @@ class Transaction(Queries):
         After an SQL error, the batch is rolled back and the transaction stays open. See `Database.batch` for the
         arguments and errors.
         """
-        return self._batch(statements, timeout)
+        return self._run_statement_batch(statements, timeout)
 
     def answer(self, texts: Sequence[SqlStatement], *, mode: Mode, timeout: float | None = None) -> Answer:
         """Internal: run statements in this transaction and return the raw response."""
@@ -98,7 +98,9 @@ class Transaction(Queries):
 
     def rollback(self) -> None:
         """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
-        if background.is_current_thread:  # called by a finalizer, which can interrupt any code on the loop
+        if (
+            background.is_caller_on_loop_thread
+        ):  # called by a finalizer, which can interrupt any code on the loop
             background.loop.call_soon(self._inner.leave)
             return
         try:

@@ -36,7 +36,7 @@ _IMMUTABLE_TYPES: Final = frozenset(
 """The types whose instances always pickle to the same bytes. A logger's pickle has only its name."""
 _COLLECTION_TYPES: Final = frozenset((tuple, list, set, frozenset))
 _GLOBAL_NAME_OPCODES: Final = frozenset(("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME"))
-_NO_VALUE_SENTINEL: Final = object()
+_MISSING_OR_REPEATED_MARKER: Final = object()
 
 
 def collect_captured_objects(function: object) -> CapturedObjects | None:
@@ -52,7 +52,7 @@ def collect_captured_objects(function: object) -> CapturedObjects | None:
         if kind in _IMMUTABLE_TYPES or _is_from_installed_module(value):
             found.append(value)
         elif id(value) in positions:
-            found += _NO_VALUE_SENTINEL, positions[id(value)]
+            found += _MISSING_OR_REPEATED_MARKER, positions[id(value)]
         else:
             parts = _referenced_objects(value)
             if parts is None or len(found) + len(pending) + len(parts) > _MAX_CAPTURED_OBJECTS:
@@ -85,7 +85,7 @@ def _referenced_objects(value: Any) -> list[Any] | None:
     if kind is FunctionType:
         code, names = value.__code__, value.__globals__
         parts = [code, value.__qualname__, value.__defaults__, value.__kwdefaults__, value.__dict__ or None]
-        parts += [names.get(name, _NO_VALUE_SENTINEL) for name in _global_names(code)]
+        parts += [names.get(name, _MISSING_OR_REPEATED_MARKER) for name in _global_names_used_by_code(code)]
         try:
             return parts + [cell.cell_contents for cell in value.__closure__ or ()]
         except ValueError:  # an empty cell
@@ -105,9 +105,9 @@ def _referenced_objects(value: Any) -> list[Any] | None:
 
 
 @lru_cache(4 * MAX_CACHED_FUNCTIONS)
-def _global_names(code: CodeType) -> tuple[str, ...]:
+def _global_names_used_by_code(code: CodeType) -> tuple[str, ...]:
     names = {one.argval for one in dis.get_instructions(code) if one.opname in _GLOBAL_NAME_OPCODES}
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            names.update(_global_names(constant))
+            names.update(_global_names_used_by_code(constant))
     return tuple(sorted(names))

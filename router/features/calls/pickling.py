@@ -15,18 +15,18 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import cloudpickle
 
 from raylite.policies.errors import NotAllowed
-from raylite.policies.features.calls import CONNECT_IN_FUNCTION_ERROR_ARGS
+from raylite.policies.features.calls import NESTED_CONNECTION_ERROR_ARGS
 from raylite.router.features.calls.ownership import defining_module, is_user_module
 from raylite.router.query.router import Router
 
-STANDARD_PICKLE_TYPES: Final = frozenset((type(None), bool, int, float, str, bytes))
+TYPES_NOT_NEEDING_CLOUDPICKLE: Final = frozenset((type(None), bool, int, float, str, bytes))
 """The types of the values that the standard `pickle` module handles, without cloudpickle."""
 _LRU_CACHE_WRAPPER_TYPE: Final = type(lru_cache(len))
 _cloudpickle_registry_lock: Final = threading.Lock()
 _uuid_by_pickled_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
 _pickled_class_by_uuid: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
 _uuid_by_unpickled_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
-_initial_class_attributes: Final[WeakKeyDictionary[type, frozenset[str]]] = WeakKeyDictionary()
+_initial_attribute_names_by_class: Final[WeakKeyDictionary[type, frozenset[str]]] = WeakKeyDictionary()
 """The names of the attributes that each unpickled class had before its pickled attributes were set."""
 
 
@@ -43,7 +43,7 @@ def pickle_request(value: object, *, with_own_code: bool) -> bytes:
 
 def pickle_response(value: object) -> bytes:
     """Pickle a function's result or exception."""
-    if type(value) in STANDARD_PICKLE_TYPES:
+    if type(value) in TYPES_NOT_NEEDING_CLOUDPICKLE:
         return pickle.dumps(value)
     file = io.BytesIO()
     _ResponsePickler(file).dump(value)
@@ -53,19 +53,19 @@ def pickle_response(value: object) -> bytes:
 class _RequestPickler(cloudpickle.Pickler):
     def __init__(self, file: io.BytesIO, with_own_code: bool) -> None:
         super().__init__(file)
-        self._includes_user_code = with_own_code
+        self._pickles_user_code_by_value = with_own_code
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, Router):
-            raise NotAllowed(*CONNECT_IN_FUNCTION_ERROR_ARGS)
+            raise NotAllowed(*NESTED_CONNECTION_ERROR_ARGS)
         if isinstance(value, MethodType | BuiltinMethodType):
-            return _reduce_method(value)
+            return _pickle_exported_method_by_name(value)
         if isinstance(value, CodeType):  # since 3.1.3, cloudpickle drops the file name that tracebacks need
             return _rebuild_code, (value.co_filename, *self.dispatch_table[CodeType](value))
         if not isinstance(value, FunctionType | type | ModuleType | TypeVar | _LRU_CACHE_WRAPPER_TYPE):
             return NotImplemented
         module = value if isinstance(value, ModuleType) else defining_module(value)
-        if module is None or not (self._includes_user_code and is_user_module(module)):
+        if module is None or not (self._pickles_user_code_by_value and is_user_module(module)):
             reduced = super().reducer_override(value)
         elif isinstance(value, _LRU_CACHE_WRAPPER_TYPE):
             parameters = value.cache_parameters()
@@ -107,7 +107,7 @@ class _ResponsePickler(cloudpickle.Pickler):
         return super().reducer_override(value)
 
 
-def _reduce_method(method: Any) -> Any:
+def _pickle_exported_method_by_name(method: Any) -> Any:
     """Pickle a bound method by name if an installed module exports it as a function, such as `random.randint`.
 
     Pickling by value would copy the caller's random generator, and so give the same numbers in every call.
@@ -126,7 +126,7 @@ def _rebuild_code(file: str, create: Callable[..., CodeType], arguments: tuple[o
 def _rebuild_unpickled_class(token: str, create: Callable[..., type], arguments: tuple[object, ...]) -> type:
     created = create(*arguments)
     # cloudpickle returns the class of an earlier call if that still exists, with whatever the call added to it.
-    for name in vars(created).keys() - _initial_class_attributes.setdefault(
+    for name in vars(created).keys() - _initial_attribute_names_by_class.setdefault(
         created, frozenset(vars(created))
     ):
         type.__delattr__(created, name)

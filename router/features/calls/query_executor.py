@@ -10,7 +10,7 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement, error_from_failure
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import TimedResponse
-from raylite.router.execution.session_order import rowid_and_changes_after
+from raylite.router.execution.session_order import last_rowid_and_changes_after_query
 from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
@@ -55,7 +55,7 @@ class FunctionQueryExecutor(TransactionExecutor):
         if isinstance(answer, Failure):
             raise error_from_failure(answer)
         if answer.wrote:
-            self.last_rowid_and_changes = rowid_and_changes_after(
+            self.last_rowid_and_changes = last_rowid_and_changes_after_query(
                 Query("", mode, statements, "", 0.0), answer, self.last_rowid_and_changes
             )
         return TimedResponse(answer, 1, 0.0)
@@ -72,7 +72,7 @@ class FunctionQueryExecutor(TransactionExecutor):
             mode, statements, resolve_timeout_seconds(seconds, self.config.max_query_seconds, self.config)
         )
 
-    def check_open(self) -> None:
+    def check_transaction_open(self) -> None:
         """Raise `ParameterError` if the transaction has already ended."""
         if self.has_ended:
             raise ParameterError(
@@ -81,7 +81,7 @@ class FunctionQueryExecutor(TransactionExecutor):
 
     async def commit(self, seconds: float | None) -> None:
         """End the transaction, and have the primary commit it when the function ends."""
-        self.check_open()
+        self.check_transaction_open()
         self.requested_commit_or_rollback, self.has_ended = Mode.COMMIT, True
 
     def roll_back(self) -> None:

@@ -13,26 +13,32 @@ from typing import Any, Final, NamedTuple
 
 from raylite.policies import limits
 from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
-from raylite.policies.features.calls import PYTHON_VERSION, Call, CallFailure, CallOutput, call_label_sql
+from raylite.policies.features.calls import (
+    PYTHON_VERSION,
+    Call,
+    CallFailure,
+    CallOutput,
+    placeholder_sql_for_function_call,
+)
 from raylite.policies.query import Answer, Mode, Statement, error_from_failure
 from raylite.router.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.router.execution.conversion import type_name
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.execution.transactions import find_not_applied_error
+from raylite.router.execution.transactions import find_error_claiming_no_writes
 from raylite.router.features.calls.captures import (
     MAX_CACHED_FUNCTIONS,
     CapturedObjects,
     are_same_captured_objects,
     collect_captured_objects,
 )
-from raylite.router.features.calls.pickling import STANDARD_PICKLE_TYPES, pickle_request
+from raylite.router.features.calls.pickling import TYPES_NOT_NEEDING_CLOUDPICKLE, pickle_request
 from raylite.router.query.ports import Reply
 from raylite.router.query.write import WritePermit
 
 _MAX_CACHED_PICKLE_BYTES: Final = 256 << 10
 _MAX_FUNCTION_NAME_CHARACTERS: Final = 200
-_DIGEST_BYTES: Final = 16
+_FUNCTION_DIGEST_BYTES: Final = 16
 
 
 class _PickledFunction(NamedTuple):
@@ -92,7 +98,7 @@ class FunctionCall:
         assert isinstance(asker, PrimaryAsker | SessionAsker), "only databases and sessions have `call`"
         left, statements = (
             resolve_timeout_seconds(seconds, asker.seconds, asker.config),
-            (Statement(call_label_sql(self._function_name)),),
+            (Statement(placeholder_sql_for_function_call(self._function_name)),),
         )
         code = self._pickled_function
         build = partial(
@@ -115,8 +121,8 @@ class FunctionCall:
             error = error_from_failure(answer)
             if isinstance(answer, CallFailure):
                 _print_function_output(answer.output)
-                if (raised := _load_exception(answer.output.pickled)) is not None:
-                    if error.may_have_applied and find_not_applied_error(raised) is not None:
+                if (raised := _unpickle_exception(answer.output.pickled)) is not None:
+                    if error.may_have_applied and find_error_claiming_no_writes(raised) is not None:
                         raise error from raised
                     raise raised from error
             raise error
@@ -153,10 +159,12 @@ class FunctionCall:
                 "Return a list instead.",
             )
         pickled = _pickle_or_raise(f"the function {self._function_name}", function, with_own_code)
-        return _PickledFunction(pickled, hashlib.blake2b(pickled, digest_size=_DIGEST_BYTES).digest())
+        return _PickledFunction(
+            pickled, hashlib.blake2b(pickled, digest_size=_FUNCTION_DIGEST_BYTES).digest()
+        )
 
     def _pickle_arguments(self, arguments: tuple[object, ...], *, with_own_code: bool) -> bytes:
-        if STANDARD_PICKLE_TYPES.issuperset(map(type, arguments)):
+        if TYPES_NOT_NEEDING_CLOUDPICKLE.issuperset(map(type, arguments)):
             return pickle.dumps(arguments)
         return _pickle_or_raise(
             f"the arguments of the function {self._function_name}", arguments, with_own_code
@@ -176,7 +184,7 @@ def _pickle_or_raise(what: str, value: object, with_own_code: bool) -> bytes:
         raise _UnpicklableError(f"{what} cannot be pickled: {type(error).__name__}: {error}") from error
 
 
-def _load_exception(pickled: bytes) -> Exception | None:
+def _unpickle_exception(pickled: bytes) -> Exception | None:
     """Unpickle the exception that a `Database.call` function raised. Return None if unpickling fails."""
     with contextlib.suppress(Exception):
         if pickled and isinstance(found := pickle.loads(pickled), Exception):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raylite.policies.features.feed import casefold_table_name
 from raylite.router.features.feed.reader import Change
 
-END_OF_FEED_CURSOR: Final = "now"
+END_OF_FEED_KEYWORD: Final = "now"
 """The keyword that stands for the cursor at the end of the change feed, in the HTTP API and the CLI."""
 
 
@@ -36,7 +36,7 @@ class TableFilter:
         """
         passed: list[Change] = []
         for change in changes:
-            if self._is_selected(change):
+            if self._is_from_selected_table(change):
                 if self._last_change_not_yet_returned is not None:
                     passed.append(self._last_change_not_yet_returned)
                     self.cursor = self._last_change_not_yet_returned.cursor
@@ -48,7 +48,7 @@ class TableFilter:
                 self.cursor = change.cursor
         return passed
 
-    def _is_selected(self, change: Change) -> bool:
+    def _is_from_selected_table(self, change: Change) -> bool:
         if not self._tables or casefold_table_name(change.table) in self._tables:
             return True
         former = (

@@ -49,8 +49,8 @@ _SELECT_FEED_PAGE_SQL: Final = f"""
         SELECT txn FROM {CHANGES_TABLE} WHERE position > page.position ORDER BY position LIMIT 1
     )
     FROM {CHANGES_TABLE} AS page
-    WHERE position BETWEEN (SELECT * FROM start) AND (SELECT * FROM start) + {limits.FEED_PAGE_BYTES}
-    ORDER BY position LIMIT {limits.FEED_PAGE_ROWS}
+    WHERE position BETWEEN (SELECT * FROM start) AND (SELECT * FROM start) + {limits.CHANGE_FEED_BYTES_PER_READ}
+    ORDER BY position LIMIT {limits.CHANGE_FEED_ROWS_PER_READ}
 """
 """Selects one page of the change feed's rows, starting at a given position.
 
@@ -123,10 +123,10 @@ class FeedReader:
         self._cursor = None if after is None else FeedCursor.parse(after)
         if self._cursor is not None and self._cursor.history_id != self._database_history_id:
             raise ChangeCursorError(str(after), f"belongs to another database than {asker.router.name!r}")
-        self._incomplete_record_parts: list[bytes] = []
-        self._end_position = math.inf
+        self._partial_encoded_changes: list[bytes] = []
+        self._last_feed_position_to_read = math.inf
         self._is_at_end = False
-        self._bookmark = self.served_by = ""
+        self._latest_commit_bookmark = self.served_by = ""
 
     async def read(self, wait_seconds: float) -> list[Change]:
         """Return the next changes. The list is empty at the end, or if none was committed within `wait_seconds`."""
@@ -136,7 +136,7 @@ class FeedReader:
         ):
             if changes := await self.read_page():
                 return changes
-            if self._is_at_end and self._bookmark and boottime() >= until:
+            if self._is_at_end and self._latest_commit_bookmark and boottime() >= until:
                 break
         return []
 
@@ -160,10 +160,10 @@ class FeedReader:
                 FIRST_PRIMARY
             )  # the replica may not have reached the cursor yet
         if not self._waits_for_new_changes:
-            self._end_position = min(self._end_position, newest)
-        changes = self._decode_page([row for row in rows if row.position <= self._end_position])
+            self._last_feed_position_to_read = min(self._last_feed_position_to_read, newest)
+        changes = self._decode_page([row for row in rows if row.position <= self._last_feed_position_to_read])
         self._is_at_end, self.served_by = (
-            rows[-1].position >= min(newest, self._end_position),
+            rows[-1].position >= min(newest, self._last_feed_position_to_read),
             answer.served_by,
         )
         return changes
@@ -173,7 +173,7 @@ class FeedReader:
         if answer is not None:
             return answer
         if self._cursor is None:
-            raise no_feed_error(self._query_executor)
+            raise feed_not_enabled_error(self._query_executor)
         advice = "Enable the change feed again, take a new snapshot, and continue from its cursor."
         raise ChangeCursorError(str(self._cursor), _CURSOR_NOT_IN_HISTORY_REASON, advice)
 
@@ -185,14 +185,14 @@ class FeedReader:
         asker = self._query_executor
         session = asker if isinstance(asker, SessionAsker) else None
         bookmark = await wait_for_commit(
-            asker.router, asker.database_id, self._bookmark, max(0.0, until - boottime()),
+            asker.router, asker.database_id, self._latest_commit_bookmark, max(0.0, until - boottime()),
             primary=session is None or session.state.always_primary, retry_seconds=self._timeout_seconds,
         )  # fmt: skip
-        if bookmark <= self._bookmark:
+        if bookmark <= self._latest_commit_bookmark:
             return False
         if session is not None:
             session.require_bookmark(bookmark)
-        self._bookmark, self._is_at_end = bookmark, False
+        self._latest_commit_bookmark, self._is_at_end = bookmark, False
         return True
 
     def _decode_page(self, rows: Sequence[_FeedRow]) -> list[Change]:
@@ -201,21 +201,21 @@ class FeedReader:
         The page starts at the row that the cursor points to.
         """
         changes: list[Change] = []
-        parts = [*self._incomplete_record_parts]
+        parts = [*self._partial_encoded_changes]
         for row in rows:
             if row.encoded_changes:
                 parts.append(row.encoded_changes)
             if parts and not row.continues_in_next_row:
                 skipped = self._cursor.changes_consumed if self._cursor and row is rows[0] else 0
-                changes += self._decode_record(b"".join(parts), row)[skipped:]
+                changes += self._decode_changes(b"".join(parts), row)[skipped:]
                 parts = []
         self._cursor = FeedCursor(
             self._database_history_id, rows[-1].position, ALL_CHANGES_CONSUMED, rows[-1].transaction_id
         )
-        self._incomplete_record_parts = parts
+        self._partial_encoded_changes = parts
         return changes
 
-    def _decode_record(self, record: bytes, row: _FeedRow) -> list[Change]:
+    def _decode_changes(self, record: bytes, row: _FeedRow) -> list[Change]:
         try:
             found = [*_changes_from_feed_entries(_FEED_ENTRIES_DECODER.decode(record))]
         except ValueError as error:
@@ -247,7 +247,7 @@ async def query_feed(
         raise
 
 
-def no_feed_error(asker: QueryExecutor) -> ParameterError:
+def feed_not_enabled_error(asker: QueryExecutor) -> ParameterError:
     """Return the error for a database whose feed was never enabled."""
     return ParameterError(
         f"database {asker.router.name!r} has no change feed", "Call `enable_changes()` for its tables first."

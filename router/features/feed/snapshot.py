@@ -26,7 +26,7 @@ from raylite.router.execution.background import run_read_only_coroutine
 from raylite.router.execution.cursors import AsyncRowStream, RowBatch, open_row_stream
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.results import Row
-from raylite.router.features.feed.reader import ValuesByColumnName, no_feed_error, query_feed
+from raylite.router.features.feed.reader import ValuesByColumnName, feed_not_enabled_error, query_feed
 
 _FEED_STATE_SQL: Final = f"""
     SELECT position, txn, (SELECT settings FROM {SETTINGS_TABLE}),
@@ -52,10 +52,10 @@ class FeedState(NamedTuple):
 async def read_feed_state(asker: QueryExecutor, seconds: float | None) -> FeedState | None:
     """Return the state of the feed, or None if it was never enabled."""
     answer = await query_feed(asker, [Statement(_FEED_STATE_SQL, is_own=True)], seconds)
-    return None if answer is None else _parse_state_row(asker, answer.results[0].rows[0])
+    return None if answer is None else _parse_feed_state_row(asker, answer.results[0].rows[0])
 
 
-def _parse_state_row(asker: QueryExecutor, row: Sequence[Value]) -> FeedState:
+def _parse_feed_state_row(asker: QueryExecutor, row: Sequence[Value]) -> FeedState:
     position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row)
     cursor = FeedCursor(
         initial_bookmark(asker.database_id).history, position, ALL_CHANGES_CONSUMED, transaction
@@ -154,7 +154,7 @@ async def take_snapshot(asker: QueryExecutor, names: Sequence[str], seconds: flo
     state = await read_feed_state(asker, seconds)
     for _ in range(_MAX_SNAPSHOT_ATTEMPTS):
         if state is None:
-            raise no_feed_error(asker)
+            raise feed_not_enabled_error(asker)
         tables = _selected_tables(state.settings, names)
         select = Statement(_SNAPSHOT_SQL, is_own=True, tables=tuple(one.name for one in tables))
         try:
@@ -165,7 +165,7 @@ async def take_snapshot(asker: QueryExecutor, names: Sequence[str], seconds: flo
                 raise
             continue
         first = await anext(stream)
-        state = _parse_state_row(asker, first[0])
+        state = _parse_feed_state_row(asker, first[0])
         if _selected_tables(state.settings, names) == tables:
             return AsyncSnapshot(stream, tables, state.cursor, first[1:])
         await stream.close()

@@ -21,14 +21,14 @@ from raylite.router.execution.cursors import open_row_stream
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.session_order import new_session_on_same_database
 from raylite.router.features.files.tables.batches import RowEncoder
-from raylite.router.features.files.tables.formats import Format, require_files_extra
+from raylite.router.features.files.tables.formats import Format, require_optional_dependency
 from raylite.router.features.files.tables.options import Loaded, TableLoadOptions
-from raylite.router.features.files.tables.output import TableOutput
+from raylite.router.features.files.tables.output import TableExportFile
 from raylite.router.features.files.tables.target import DESCRIBE_COLUMNS_SQL, TargetTable, check_table_name
-from raylite.router.features.files.tables.upload import write_chunks, write_trailer
+from raylite.router.features.files.tables.upload import append_row_chunks, append_table_metadata_trailer
 from raylite.router.features.files.transfer.common import Exported, ProgressCallback, Step, run_on_thread
 from raylite.router.features.files.transfer.importing import Importer
-from raylite.router.features.files.transfer.local_files import ensure_regular_file, temporary_folder
+from raylite.router.features.files.transfer.local_files import copy_to_file_if_stream, temporary_folder
 
 
 async def load_table(
@@ -43,17 +43,17 @@ async def load_table(
 
     See `Database.load`.
     """
-    require_files_extra("loading a table")
-    stop = _deadline_from_timeout(asker, timeout)
+    require_optional_dependency("loading a table")
+    stop = _cancellation_token_for_timeout(asker, timeout)
     target = await describe_table(asker, table, stop.seconds_left)
     encoder, report = RowEncoder(target, options), partial(_report_progress, stop, progress)
     with temporary_folder() as folder:
         upload = folder / "rows"
         notes = await run_on_thread(
-            partial(_write_upload_file, source, options, encoder, upload, stop, report), stop
+            partial(_encode_source_to_upload_file, source, options, encoder, upload, stop, report), stop
         )
         columns = encoder.column_types()
-        imported = await _send_upload_file(asker, upload, TableLoad(table, columns), stop, progress)
+        imported = await _upload_rows_to_primary(asker, upload, TableLoad(table, columns), stop, progress)
     return build_load_result(target, columns, encoder.rows, notes, imported)
 
 
@@ -62,8 +62,8 @@ async def load_from_staging_table(
 ) -> ImportCommitted:
     """Have the primary move the rows of a staging table into the target table. Repeating the call changes nothing."""
     with temporary_folder() as folder:
-        return await _send_upload_file(
-            asker, folder / "rows", staged, _deadline_from_timeout(asker, timeout), None
+        return await _upload_rows_to_primary(
+            asker, folder / "rows", staged, _cancellation_token_for_timeout(asker, timeout), None
         )
 
 
@@ -105,8 +105,8 @@ async def export_table(
             "Name one table with `table=` or `--table`, or export the database to a .sql or .db file.",
         )
     if table_format is Format.PARQUET:
-        require_files_extra("writing Parquet")
-    stop = _deadline_from_timeout(asker, timeout)
+        require_optional_dependency("writing Parquet")
+    stop = _cancellation_token_for_timeout(asker, timeout)
     target = await describe_table(asker, tables[0], stop.seconds_left)
     if not target.columns:
         raise ParameterError(f"there is no table {target.table_name!r} to export")
@@ -114,7 +114,7 @@ async def export_table(
     statement = build_validated_statement(
         Mode.RUN, InternalSqlText(f"SELECT * FROM {quote_identifier(target.table_name)}")
     )
-    with TableOutput(path, table_format, stop) as output:
+    with TableExportFile(path, table_format, stop) as output:
         async with await open_row_stream(session, statement, max(stop.seconds_left, 0.001)) as rows:
             await run_on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
             async for batch in rows:
@@ -124,7 +124,7 @@ async def export_table(
     return Exported(str(path), size, session.bookmark, rows.meta.served_by)
 
 
-def _write_upload_file(
+def _encode_source_to_upload_file(
     source: object,
     options: TableLoadOptions,
     encoder: RowEncoder,
@@ -141,11 +141,11 @@ def _write_upload_file(
     reading = TableSourceReader(encoder.target_table, options, report)
     if isinstance(source, str | os.PathLike):
         name = os.fsdecode(source)
-        path = ensure_regular_file(Path(name), upload.parent, stop, report)
+        path = copy_to_file_if_stream(Path(name), upload.parent, stop, report)
         batches = reading.read_file(path, name, upload.with_name("cells"))
     else:
         batches = reading.read_in_memory_data(source)
-    write_chunks(
+    append_row_chunks(
         upload,
         (chunk for batch in batches for chunk in encoder.encode(batch)),
         stop.raise_if_cancelled_or_expired,
@@ -153,19 +153,19 @@ def _write_upload_file(
     return [*reading.user_notes, *encoder.user_notes.values()]
 
 
-async def _send_upload_file(
+async def _upload_rows_to_primary(
     asker: PrimaryAsker,
     upload: Path,
     trailer: TableLoad,
     stop: CancellationToken,
     progress: ProgressCallback | None,
 ) -> ImportCommitted:
-    await run_on_thread(partial(write_trailer, upload, trailer), stop)
+    await run_on_thread(partial(append_table_metadata_trailer, upload, trailer), stop)
     importer = Importer(asker.router, asker.database_id, stop, progress or (lambda step: None))
     return await importer.upload_and_apply(upload, TransferFormat.ROWS)
 
 
-def _deadline_from_timeout(asker: PrimaryAsker, timeout: float | None) -> CancellationToken:
+def _cancellation_token_for_timeout(asker: PrimaryAsker, timeout: float | None) -> CancellationToken:
     config = asker.config
     return CancellationToken(resolve_timeout_seconds(timeout, config.max_query_seconds, config))
 

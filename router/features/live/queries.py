@@ -19,7 +19,7 @@ from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.watch import results_digest
 from raylite.policies.query import Statement, Watch
-from raylite.policies.session import PRIMARY_ONLY_STATE
+from raylite.policies.session import ALWAYS_PRIMARY_SESSION_STATE
 from raylite.router.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.router.execution.background import run_read_only_coroutine
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, NextItemWaiter
@@ -58,7 +58,7 @@ def _live_result(result: Result, bookmark: str) -> LiveResult:
     return live
 
 
-class ResultPoller:
+class LiveQueryPoller:
     """Long-polls a primary or replica for changes in the result of one live query.
 
     Args:
@@ -132,7 +132,7 @@ class _LiveQueryBase:
         self, asker: QueryExecutor, statement: Statement, seconds: float | None, idle_seconds: float | None
     ) -> None:
         session = _session_for_live_query(asker)
-        self._poller = ResultPoller(
+        self._poller = LiveQueryPoller(
             session, statement, resolve_timeout_seconds(seconds, session.seconds, asker.config)
         )
         self._sql, self._idle_timeout_seconds = statement.sql, _validate_idle_timeout(idle_seconds)
@@ -197,7 +197,7 @@ def _session_for_live_query(asker: QueryExecutor) -> SessionAsker:
     if isinstance(asker, SessionAsker):
         return asker
     if isinstance(asker, PrimaryAsker) and not asker.is_reading_past_state:
-        return new_session_on_same_database(asker, PRIMARY_ONLY_STATE)
+        return new_session_on_same_database(asker, ALWAYS_PRIMARY_SESSION_STATE)
     raise NotAllowed(
         "watching a statement of a transaction or of a past state",
         "Prepare the statement on a database or a session.",

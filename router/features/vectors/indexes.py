@@ -25,8 +25,8 @@ from raylite.policies.errors import (
 from raylite.policies.features.feed import casefold_table_name
 from raylite.policies.features.vector_guard import check_not_vector_table
 from raylite.policies.features.vectors import (
-    CREATE_REQUESTS_TABLE_SQL,
-    INDEX_REQUESTS_TABLE,
+    INDEX_DDL_REQUESTS_SCHEMA_SQL,
+    INDEX_DDL_REQUESTS_TABLE,
     VECTOR_ELEMENT_BYTES,
     VectorIndex,
     VectorIndexRequest,
@@ -45,12 +45,12 @@ from raylite.router.execution.parameters import (
 )
 from raylite.router.execution.session_order import new_session_on_same_database
 from raylite.router.features.files.transfer.common import run_on_thread
-from raylite.router.features.vectors.search import check_metric, check_table_and_column_names
+from raylite.router.features.vectors.search import check_distance_metric, check_table_and_column_names
 
 _INDEX_BUILD_POLL_BACKOFF: Final = Backoff(0.005, 0.25)
-_MIN_TIMEOUT_SECONDS: Final = 0.001
+_MIN_QUERY_TIMEOUT_SECONDS: Final = 0.001
 _TRAINING_SAMPLE_BATCH_BYTES: Final = 1 << 20
-_COLUMN_CHECK_SQL: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
+_COLUMN_INDEXABILITY_SQL: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
     (SELECT name FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE),
     (SELECT count(*) FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)
     FROM pragma_table_list(?1) AS t"""
@@ -73,15 +73,15 @@ async def create_index(
 ) -> VectorIndex:
     """Create or update a column's index, and wait until it is built. See `Database.create_vector_index`."""
     check_table_and_column_names(table, column)
-    check_metric(metric)
+    check_distance_metric(metric)
     check_not_vector_table(table)
     # Programs without vector indexes import neither NumPy nor SQLite.
     from raylite.router.features.vectors import training  # noqa: PLC0415
 
     training.check_vec1_available()
-    vectors = _VectorColumn(asker, table, column, timeout)
-    await vectors.check_column()
-    existing = await vectors.wait_until_built()
+    vectors = _ColumnIndexManager(asker, table, column, timeout)
+    await vectors.check_column_is_indexable()
+    existing = await vectors.wait_until_index_built()
     if dimensions is None:
         dimensions = existing.dimensions if existing else await vectors.first_vector_dimensions()
     _check_dimensions(dimensions)
@@ -91,11 +91,11 @@ async def create_index(
         is_same = (existing.metric, existing.dimensions) == (metric, dimensions)
         if is_same and not needs_training(existing.trained_rows, rows, dimensions):
             return existing
-    await vectors.check_vectors(dimensions)
+    await vectors.validate_stored_vectors(dimensions)
     request = VectorIndexRequest(table, column, metric, dimensions)
     if needs_training(0, rows, dimensions):
         request = await vectors.train_index_model(request, rows)
-    created = await vectors.submit_build_or_drop_request(request)
+    created = await vectors.build_or_drop_index(request)
     if created is None or created.problem:
         reason = created.problem if created else "the table or the index was dropped meanwhile"
         raise ParameterError(f"the vector index on {table}.{column} could not be built: {reason}")
@@ -105,10 +105,10 @@ async def create_index(
 async def drop_index(asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> bool:
     """Drop a column's index, and return whether it had one. See `Database.drop_vector_index`."""
     check_table_and_column_names(table, column)
-    vectors = _VectorColumn(asker, table, column, timeout)
+    vectors = _ColumnIndexManager(asker, table, column, timeout)
     if await vectors.find_index() is None:
         return False
-    await vectors.submit_build_or_drop_request(VectorIndexRequest(table, column))
+    await vectors.build_or_drop_index(VectorIndexRequest(table, column))
     return True
 
 
@@ -122,7 +122,7 @@ def _check_dimensions(dimensions: object) -> None:
         )
 
 
-class _VectorColumn:
+class _ColumnIndexManager:
     """Runs the queries that manage one column's vector index, under one deadline. Scans use the nearest replica."""
 
     def __init__(self, asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> None:
@@ -135,13 +135,13 @@ class _VectorColumn:
         )
         self._table, self._column = table, column
         self._quoted_column_name = f"t.{quote_identifier(column)}"
-        self._from_clause = (
+        self._from_where_not_null_sql = (
             f"FROM {quote_identifier(table)} AS t WHERE {self._quoted_column_name} IS NOT NULL"
         )
 
-    async def check_column(self) -> None:
+    async def check_column_is_indexable(self) -> None:
         """Raise `ParameterError` unless the column exists and can have a vector index."""
-        match await self._select(_COLUMN_CHECK_SQL, self._table, self._column):
+        match await self._run_select(_COLUMN_INDEXABILITY_SQL, self._table, self._column):
             case []:
                 raise ParameterError(f"there is no table {self._table!r}")
             case [(_, _, None, _)]:
@@ -155,10 +155,10 @@ class _VectorColumn:
     async def first_vector_dimensions(self) -> int:
         """Return the number of dimensions of the column's first vector."""
         first = (
-            f"SELECT length({self._quoted_column_name}) {self._from_clause} AND "
+            f"SELECT length({self._quoted_column_name}) {self._from_where_not_null_sql} AND "
             f"typeof({self._quoted_column_name}) = 'blob' LIMIT 1"
         )
-        for (size,) in await self._select(first):
+        for (size,) in await self._run_select(first):
             return max(1, int(size) // VECTOR_ELEMENT_BYTES)
         raise ParameterError(
             f"{self._table}.{self._column} holds no blob from which to tell the size of its vectors",
@@ -167,16 +167,16 @@ class _VectorColumn:
 
     async def count_vectors(self) -> int:
         """Return the number of rows that have a vector."""
-        return int((await self._select(f"SELECT count(*) {self._from_clause}"))[0][0])
+        return int((await self._run_select(f"SELECT count(*) {self._from_where_not_null_sql}"))[0][0])
 
-    async def check_vectors(self, dimensions: int) -> None:
+    async def validate_stored_vectors(self, dimensions: int) -> None:
         """Raise `ParameterError` if a non-NULL value of the column is not a valid vector of `dimensions`."""
         described = f"t._rowid_, typeof({self._quoted_column_name}), length({self._quoted_column_name})"
         invalid = (
-            f"SELECT {described} {self._from_clause} AND NOT "
+            f"SELECT {described} {self._from_where_not_null_sql} AND NOT "
             f"{valid_vector_condition_sql(self._quoted_column_name, dimensions)} LIMIT 1"
         )
-        for rowid, kind, size in await self._select(invalid):
+        for rowid, kind, size in await self._run_select(invalid):
             problem = describe_invalid_vector(kind, size, dimensions)
             raise ParameterError(
                 f"the vector at rowid {rowid} of {self._table}.{self._column} {problem}",
@@ -191,7 +191,9 @@ class _VectorColumn:
 
         vector_bytes = VECTOR_ELEMENT_BYTES * request.dimensions
         size = min(limits.VECTOR_TRAINING_SAMPLE_ROWS, limits.VECTOR_TRAINING_SAMPLE_BYTES // vector_bytes)
-        chosen = await self._select(f"SELECT t._rowid_ {self._from_clause} ORDER BY random() LIMIT ?", size)
+        chosen = await self._run_select(
+            f"SELECT t._rowid_ {self._from_where_not_null_sql} ORDER BY random() LIMIT ?", size
+        )
         rowids, step = [rowid for (rowid,) in chosen], _TRAINING_SAMPLE_BATCH_BYTES // vector_bytes
         fetch = (
             f"SELECT {self._quoted_column_name} FROM json_each(?) AS j CROSS JOIN {quote_identifier(self._table)} AS t "
@@ -200,7 +202,7 @@ class _VectorColumn:
         packed = bytearray()
         for start in range(0, len(rowids), step):
             listed = msgspec.json.encode(rowids[start : start + step]).decode()
-            packed += b"".join(vector for (vector,) in await self._select(fetch, listed))
+            packed += b"".join(vector for (vector,) in await self._run_select(fetch, listed))
         sample = np.frombuffer(packed, np.float32).reshape(-1, request.dimensions)
         if len(sample) < min(size, rows) // 2:  # most rows were deleted meanwhile
             return request
@@ -208,24 +210,25 @@ class _VectorColumn:
             partial(train_vec1_model, request, sample, rows, self._check_deadline), self._cancellation_token
         )
 
-    async def submit_build_or_drop_request(self, request: VectorIndexRequest) -> VectorIndex | None:
+    async def build_or_drop_index(self, request: VectorIndexRequest) -> VectorIndex | None:
         """Store a request to build or drop the index, wait until the primary has run it, and return the index."""
         values = msgspec.structs.astuple(request)
         insert = bind_statement(
-            f"INSERT OR REPLACE INTO {INDEX_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values
+            f"INSERT OR REPLACE INTO {INDEX_DDL_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})",
+            values,
         )
         await self._primary_query_executor.run_query(
             Mode.BATCH,
-            (build_validated_statement(Mode.RUN, CREATE_REQUESTS_TABLE_SQL), insert),
+            (build_validated_statement(Mode.RUN, INDEX_DDL_REQUESTS_SCHEMA_SQL), insert),
             self._seconds_left(),
         )
         try:
-            return await self.wait_until_built()
+            return await self.wait_until_index_built()
         except Unavailable as error:
             reason = f"the primary has accepted the change of the vector index, but not finished it: {error.summary}"
             raise OutcomeUnknown(self._primary_query_executor.router.name, reason) from error
 
-    async def wait_until_built(self) -> VectorIndex | None:
+    async def wait_until_index_built(self) -> VectorIndex | None:
         """Wait until no build of the column's vector index is in progress. Return the index, or None."""
         for attempt in count():
             index = await self.find_index()
@@ -249,12 +252,14 @@ class _VectorColumn:
             None,
         )
 
-    async def _select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
+    async def _run_select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
         return await run_internal_select(self._session, sql, params, self._seconds_left())
 
     def _seconds_left(self) -> float:
         self._check_deadline()
-        return min(max(self._cancellation_token.seconds_left, _MIN_TIMEOUT_SECONDS), self._timeout_seconds)
+        return min(
+            max(self._cancellation_token.seconds_left, _MIN_QUERY_TIMEOUT_SECONDS), self._timeout_seconds
+        )
 
     def _check_deadline(self) -> None:
         if self._cancellation_token.is_cancelled_or_expired:

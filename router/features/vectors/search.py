@@ -13,8 +13,8 @@ from raylite.policies.errors import ParameterError, StatementError
 from raylite.policies.features.vectors import (
     DISTANCE_FUNCTIONS,
     MAX_SQUARED_NORM,
-    MIN_OVERSAMPLING,
-    TUNED_NEIGHBOUR_COUNT,
+    MIN_RERANK_CANDIDATES_PER_RESULT,
+    TOP_K_FOR_INDEX_TUNING,
     VECTOR_ELEMENT_BYTES,
 )
 from raylite.policies.query import Statement, Value
@@ -43,7 +43,7 @@ def build_search_statement(
 ) -> Statement:
     """Validate the arguments of a vector search, and return the SQL statement that performs it."""
     check_table_and_column_names(table, column)
-    check_metric(metric)
+    check_distance_metric(metric)
     if isinstance(k, bool) or not hasattr(k, "__index__") or k < 1:
         raise ParameterError(f"k must be a positive integer, not {k!r}")
     if isinstance(effort, bool) or not isinstance(effort, int | float) or not 0 < effort < math.inf:
@@ -52,7 +52,7 @@ def build_search_statement(
     if isinstance(columns, str) or not all(isinstance(one, str) for one in names or ()):
         raise ParameterError(f"`columns` must be a list of column names, not {columns!r}")
     k, given = operator.index(k), _bind_filter_parameters(where, params)
-    tuned = max(k, TUNED_NEIGHBOUR_COUNT)
+    tuned = max(k, TOP_K_FOR_INDEX_TUNING)
     neighbours = tuned if where is None else _FILTER_OVERFETCH_FACTOR * tuned
     own = (
         table,
@@ -90,7 +90,7 @@ _candidates AS NOT MATERIALIZED (
   SELECT key AS place, value AS id FROM json_each(raylite_vector_candidates(:_table, :_column, :_query, :_neighbours,
     CASE WHEN :_metric IS NOT NULL AND :_metric != {indexed} THEN 0 ELSE :_effort END))),
 _near AS MATERIALIZED (
-  SELECT m.id, {distance} AS distance, c.place < {MIN_OVERSAMPLING} * :_neighbours AS is_ranked
+  SELECT m.id, {distance} AS distance, c.place < {MIN_RERANK_CANDIDATES_PER_RESULT} * :_neighbours AS is_ranked
   FROM _candidates AS c CROSS JOIN _matching AS m ON m.id = c.id),
 _plan AS MATERIALIZED (SELECT total(is_ranked) < :_needed AS is_exact FROM _near),
 _best AS (
@@ -146,14 +146,14 @@ def check_table_and_column_names(table: object, column: object) -> None:
         )
 
 
-def check_metric(metric: object) -> None:
+def check_distance_metric(metric: object) -> None:
     """Raise `ParameterError` unless the metric is "cosine", "l2" or None."""
     if metric is not None and not (isinstance(metric, str) and metric in DISTANCE_FUNCTIONS):
         raise ParameterError(f"the metric must be 'cosine' or 'l2', not {metric!r}")
 
 
 @contextmanager
-def translating_search_errors(table: str, column: str, vector: object) -> Generator[None]:
+def translate_vector_search_errors(table: str, column: str, vector: object) -> Generator[None]:
     """Translate SQLite's errors about the generated search SQL into errors about the caller's arguments."""
     try:
         yield

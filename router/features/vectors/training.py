@@ -18,7 +18,11 @@ from raylite.actors.features.vectors import vec1
 from raylite.actors.sqlite.errors import translate_error
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed
-from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_NEIGHBOUR_COUNT, VectorIndexRequest
+from raylite.policies.features.vectors import (
+    MIN_RERANK_CANDIDATES_PER_RESULT,
+    TOP_K_FOR_INDEX_TUNING,
+    VectorIndexRequest,
+)
 
 _TARGET_RECALL: Final = 0.98
 """The recall that training aims for on the sample. It leaves a margin for the error of the estimate."""
@@ -27,12 +31,14 @@ _QUANTIZER_TARGET_RECALL: Final = 0.992
 
 The rest of the loss that `_TARGET_RECALL` permits comes from scanning fewer buckets.
 """
-_OVERSAMPLING_FACTORS_TO_TRY: Final = [round(MIN_OVERSAMPLING * 2 ** (one / 2)) for one in range(11)]
+_OVERSAMPLING_FACTORS_TO_TRY: Final = [
+    round(MIN_RERANK_CANDIDATES_PER_RESULT * 2 ** (one / 2)) for one in range(11)
+]
 _MAX_HELD_OUT_QUERIES: Final = 500
 _QUERY_VECTORS_PER_BATCH: Final = 50
 _DIMENSIONS_PER_QUANTIZED_BYTE: Final = 8
-_MIN_ROWS_PER_BUCKET: Final = 32
-_MAX_THREADS: Final = 8
+_MIN_SAMPLE_VECTORS_PER_IVF_BUCKET: Final = 32
+_MAX_TRAINING_THREADS: Final = 8
 
 
 def check_vec1_available() -> None:
@@ -55,15 +61,17 @@ def train_vec1_model(
     held_out = min(_MAX_HELD_OUT_QUERIES, len(sample) // 8)
     queries, vectors = sample[:held_out], sample[held_out:]
     buckets = min(
-        round(1.6 * math.sqrt(rows)), len(vectors) // _MIN_ROWS_PER_BUCKET, limits.MAX_VECTOR_INDEX_BUCKETS
+        round(1.6 * math.sqrt(rows)),
+        len(vectors) // _MIN_SAMPLE_VECTORS_PER_IVF_BUCKET,
+        limits.MAX_VECTOR_INDEX_BUCKETS,
     )
     options = {
         "distance": "cos" if request.metric == "cosine" else "l2",
         "nbucket": buckets,
         "quantizer": "pq",
-        "codesize": _compressed_vector_bytes(request.dimensions),
+        "codesize": _quantized_vector_size_bytes(request.dimensions),
         "residual": False,  # a search then builds one lookup table rather than one for each bucket
-        "nthread": min(os.cpu_count() or 1, _MAX_THREADS),
+        "nthread": min(os.cpu_count() or 1, _MAX_TRAINING_THREADS),
         "progress": "progress",
     }
     try:
@@ -78,7 +86,7 @@ def train_vec1_model(
             model: bytes = connection.execute("SELECT vec1_train(vector, ?) FROM sample", (settings,)).get
             connection.execute("INSERT INTO sample (cmd, arg) VALUES ('rebuild', ?)", (model,))
             # The ten nearest rows of the table are as far away as fewer rows of the sample.
-            k = max(1, round(TUNED_NEIGHBOUR_COUNT * len(sample) / rows))
+            k = max(1, round(TOP_K_FOR_INDEX_TUNING * len(sample) / rows))
             trial = _RecallEvaluator(
                 connection, queries, _exact_neighbours(queries, vectors, k, request.metric), k, check
             )
@@ -98,7 +106,7 @@ def train_vec1_model(
     )
 
 
-def _compressed_vector_bytes(dimensions: int) -> int:
+def _quantized_vector_size_bytes(dimensions: int) -> int:
     """Choose the size in bytes to which the index quantizes a vector with this many dimensions.
 
     The dimensions are divided among the bytes, and every byte must get at least one.
@@ -149,8 +157,8 @@ class _RecallEvaluator:
         k: int,
         check: Callable[[], None],
     ) -> None:
-        self._connection, self._neighbour_count, self._raise_if_stopped = connection, k, check
-        self._queries_with_neighbours = [
+        self._connection, self._neighbours_per_query, self._raise_if_stopped = connection, k, check
+        self._queries_and_true_neighbours = [
             (query.tobytes(), rowids) for query, rowids in zip(queries, nearest, strict=True)
         ]
 
@@ -160,12 +168,12 @@ class _RecallEvaluator:
         All candidates count, because reranking them loses no true neighbour.
         """
         self._raise_if_stopped()
-        settings, found = f"{{k:{oversampling * self._neighbour_count},nprobe:{probes}}}", 0
-        for query, nearest in self._queries_with_neighbours:
+        settings, found = f"{{k:{oversampling * self._neighbours_per_query},nprobe:{probes}}}", 0
+        for query, nearest in self._queries_and_true_neighbours:
             candidates = self._connection.execute(
                 "SELECT json_group_array(rowid) FROM sample(?, ?)", (query, settings)
             )
             found += min(
-                self._neighbour_count, len(nearest.intersection(msgspec.json.decode(candidates.get)))
+                self._neighbours_per_query, len(nearest.intersection(msgspec.json.decode(candidates.get)))
             )
-        return found / (self._neighbour_count * len(self._queries_with_neighbours))
+        return found / (self._neighbours_per_query * len(self._queries_and_true_neighbours))

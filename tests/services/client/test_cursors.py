@@ -23,7 +23,7 @@ from raylite import dbapi
 from raylite.actors.primary.primary import Primary
 from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.sqlite.result_limits import ResultLimits
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.policies import limits
 from raylite.policies.cursor import FetchCursor, RenewCursor
 from raylite.policies.errors import CursorLost, LimitExceeded, ParameterError, StatementError, StorageFull
@@ -75,7 +75,7 @@ def cursors(served: PythonSystem, actor: str = PRIMARY) -> CursorManager:
 
 def is_released(served: PythonSystem, actor: str = PRIMARY) -> bool:
     held = cursors(served, actor)
-    return not (held.has_open_cursors() or held.running_queries or [*held.spool_folder.glob("cursor-*")])
+    return not (held.has_open_cursors() or held.running_queries or [*held.batch_file_folder.glob("cursor-*")])
 
 
 def eventually(condition: Callable[[], object]) -> None:
@@ -244,7 +244,7 @@ def test_cursor_of_a_dead_client_expires(
 def test_client_renews_a_cursor_until_the_program_stops_reading(
     served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylite.router.query.cursor._RENEWALS_PER_LEASE", 10_000)
+    monkeypatch.setattr("raylite.router.query.cursor._RENEWALS_PER_CURSOR_LEASE_PERIOD", 10_000)
     renewals = sent(served, RenewCursor)
     stream = database.prepare(ALL).stream()
     eventually(lambda: sent(served, RenewCursor) > renewals + 1)
@@ -259,7 +259,7 @@ def test_lost_response_loses_no_rows(
 ) -> None:
     driver, request, lost = served.drivers[-1], served.drivers[-1].send_transfer_request, set[int]()
 
-    async def lose_each_once(actor: str, message: Any, seconds: float) -> Payload | None:
+    async def lose_each_once(actor: str, message: Any, seconds: float) -> WireMessage | None:
         is_new = isinstance(message, FetchCursor) and message.batch_number not in lost
         driver.lost = {FetchCursor} if is_new else set()
         lost.add(getattr(message, "batch_number", -1))
@@ -367,7 +367,7 @@ def test_async_sqlalchemy_never_waits_on_its_loop(database: Database) -> None:
 def test_later_batches_are_counted(served: PythonSystem, database: Database) -> None:
     sql = "SELECT i AS counted FROM t"
     [*database.prepare(sql).stream()]
-    tally = service(served).query_responder.statement_totals[sql]
+    tally = service(served).query_responder.statistics_by_statement[sql]
     assert (tally.runs, tally.returned) == (1, ROWS)
     assert tally.rows_read >= ROWS
 
@@ -387,7 +387,7 @@ def test_restart_raises_instead_of_ending_the_result(
             pass
         stopped = cursors(served, REPLICA)
         served.run(partial(served.system.end, REPLICA))
-        assert not [*stopped.spool_folder.glob("cursor-*")]
+        assert not [*stopped.batch_file_folder.glob("cursor-*")]
         for _ in range(2):
             with pytest.raises(dbapi.OperationalError, match="only a part of the result") as raised:
                 cursor.fetchall()

@@ -108,7 +108,7 @@ def test_unpickling_does_not_connect(shop, monkeypatch):
     """Ray holds a lock while it unpickles, and a call to an actor would wait for that lock forever."""
     data = pickle.dumps((shop, shop.with_session()))
     monkeypatch.setattr(background, "run", pytest.fail)
-    monkeypatch.setattr(handle_router, "runtime_for_system", pytest.fail)
+    monkeypatch.setattr(handle_router, "client_runtime_for_system", pytest.fail)
     database, session = copied(pickle.loads(data))
     assert repr(database) == "<database shop from local>"
     assert repr(session) == "<session on shop from local>"
@@ -129,7 +129,7 @@ def test_pickle_holds_no_secret(shop):
     session = shop.with_session()
     session.execute("SELECT 1")
     data = cloudpickle.dumps((shop, session, session.prepare("SELECT 1"), shop.at(session.bookmark)))
-    record = process.local.system._data_directory.ensure_system_record()
+    record = process.in_process_backend.system._data_directory.ensure_system_record()
     assert record.system_id.encode() in data
     assert api.settings().key not in data
     assert record.secret.encode() not in data

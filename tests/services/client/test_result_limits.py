@@ -119,7 +119,7 @@ def test_list_of_databases(db):
 
 def test_host_has_memory_for_a_batch_that_ends_with_the_largest_row():
     stopped = []
-    deadline = SimpleNamespace(stop_error=None, is_running=True, interrupt=stopped.append)
+    deadline = SimpleNamespace(interruption_error=None, is_running=True, interrupt=stopped.append)
     results = SimpleNamespace(rows=2, used_bytes=limits.CURSOR_BATCH_BYTES + limits.ROW_BYTES)
     with (
         closing(SharedMemoryBudget(raylite.Config(**LOWEST))) as memory,

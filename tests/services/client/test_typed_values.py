@@ -96,7 +96,7 @@ def test_database_stored_with_a_mistyped_region_still_works(shop):
 
 
 def test_http_servers_refuse_a_mistyped_region(shop, monkeypatch):
-    monkeypatch.setattr(gateway, "_select_live_nodes", None)  # A regression must not start Ray.
+    monkeypatch.setattr(gateway, "_own_node_or_all_live_nodes", None)  # A regression must not start Ray.
     monkeypatch.setattr("raylite.router.gateway.hosted.hosted", None)
     assert "'wuer'" in refusal("serve", "--region", "wuer")
     with pytest.raises(InvalidName, match="wuer"), TestClient(http.application(region="wuer")):

@@ -24,7 +24,7 @@ from raylite.policies.status import ActorStatus
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Followers are told soon."""
-    monkeypatch.setattr(limits, "COMPACTION_DELAY_SECONDS", 0.1)
+    monkeypatch.setattr(limits, "LOG_COMPACTION_DELAY_SECONDS", 0.1)
     monkeypatch.setattr(limits, "RESTART_WAIT_SECONDS", 0.0)
 
 

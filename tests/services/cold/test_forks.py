@@ -18,7 +18,7 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.core import messages as m
 from raylite.actors.primary import replay
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.followers.bootstrap import initial_log_base
+from raylite.actors.registry.followers.bootstrap import log_start_after_fork_or_recovery
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.generation import DatabaseFileGeneration
@@ -52,7 +52,7 @@ async def forked(
 
 async def start(system: ColdSystem, fork: Fork, fork_id: str = COPY, name: str = "copy") -> Primary:
     entry = DatabaseEntry(fork_id, name, None, "enam", (), "disabled", 1, fork)
-    return await system.start_another(entry, initial_log_base)
+    return await system.start_another(entry, log_start_after_fork_or_recovery)
 
 
 async def rows(system: ColdSystem, actor: str, database_id: str, bookmark: str = "") -> list[object]:
@@ -185,7 +185,7 @@ def test_half_a_clone_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         target.write_bytes(b"half of it" * 1000)
         raise StorageFull(str(target), "no room")
 
-    monkeypatch.setattr(Snapshot, "clone", full)
+    monkeypatch.setattr(Snapshot, "copy_byte_for_byte", full)
 
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
@@ -261,7 +261,7 @@ def test_verify_finds_what_cold_storage_would_not_give_back_whatever_is_at_hand(
         wrote = await system.query("primary:shop", "INSERT INTO t VALUES (1)")
         verified = await primary.time_travel.verify_restore()
         assert (verified.bookmark, verified.problems) == (wrote.bookmark, ())
-        await archiving_of(primary).get_past_state_file(
+        await archiving_of(primary).get_time_travel_database_file(
             Bookmark.parse(wrote.bookmark)
         )  # a file of that state is here now
         segments = list((system.cold / "databases").rglob("log/*"))

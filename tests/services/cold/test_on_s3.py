@@ -34,7 +34,7 @@ def server() -> Iterator[Server]:
 def bucket(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ColdSystem, "address", server.open(monkeypatch).address)
     monkeypatch.setattr(
-        limits, "COMPACTION_DELAY_SECONDS", 0.5
+        limits, "LOG_COMPACTION_DELAY_SECONDS", 0.5
     )  # every follower looks at cold storage as often
 
 

@@ -138,7 +138,7 @@ def first(tmp_path: Path) -> WholeSystem:
 def second(tmp_path: Path, directory: str = "second") -> WholeSystem:
     """A system that goes on with what the cold storage of another one holds."""
     cold, data = tmp_path / "cold", directory_of(tmp_path / directory)
-    record = recovery.begin_system_recovery(data, str(cold), ())
+    record = recovery.begin_recovery_from_cold_storage(data, str(cold), ())
     recovery.take_over_cold_storage(record, str(cold))
     return WholeSystem(data.path, cold, record)
 
@@ -246,8 +246,8 @@ def test_cut_after_each_step_the_next_start_goes_on_and_nothing_is_rebuilt_twice
     old = first(tmp_path)
     asyncio.run(within(old, live))
     data, cold = directory_of(tmp_path / "second"), str(tmp_path / "cold")
-    record = recovery.begin_system_recovery(data, cold, ())
-    assert recovery.begin_system_recovery(data, cold, ()) == record
+    record = recovery.begin_recovery_from_cold_storage(data, cold, ())
+    assert recovery.begin_recovery_from_cold_storage(data, cold, ()) == record
     recovery.take_over_cold_storage(record, cold)
     before = len(open_store(cold).list(""))
     new = second(tmp_path)

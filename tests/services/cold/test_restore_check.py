@@ -12,7 +12,7 @@ from tests.services.cold.test_forks import run
 
 from raylite.actors.platform import machine
 from raylite.actors.primary.primary import Primary
-from raylite.actors.primary.restore_check import RestoreCheck
+from raylite.actors.primary.restore_check import PeriodicRestoreCheck
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.status import Verified
@@ -111,7 +111,7 @@ def test_a_restore_check_that_fails_says_so_and_is_tried_again_before_long(
         task.cancel()
 
     monkeypatch.setattr(limits, "DRILL_SECONDS", 0.1)
-    drill = RestoreCheck(verify, tmp_path / "drill", lambda: 1000.0)
+    drill = PeriodicRestoreCheck(verify, tmp_path / "drill", lambda: 1000.0)
     asyncio.run(main())
     assert problems[0] == problems[2] == ""
     assert "could not be verified: cold storage" in problems[1]
@@ -128,7 +128,7 @@ def test_first_restore_check_is_due_within_a_day_but_not_at_the_start(tmp_path, 
     monkeypatch.setattr(machine.current_machine, "random", iter(draws).__next__)
     monkeypatch.setattr(asyncio, "sleep", sleep)
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(RestoreCheck(None, tmp_path / "drill", lambda: 1e6).run())
+        asyncio.run(PeriodicRestoreCheck(None, tmp_path / "drill", lambda: 1e6).run())
     assert 3600 <= pauses[0] <= 86_400
 
 
@@ -138,7 +138,9 @@ def test_a_note_that_cannot_be_read_is_none(tmp_path: Path) -> None:
 
     for text in ("", "{}", "null", '{"at": "x"}'):
         (tmp_path / "drill").write_text(text)
-        assert RestoreCheck(never, tmp_path / "drill", lambda: 1000.0).seconds_since_last_check is None
+        assert (
+            PeriodicRestoreCheck(never, tmp_path / "drill", lambda: 1000.0).seconds_since_last_check is None
+        )
 
 
 @pytest.mark.parametrize(("days", "least", "most"), [(1.2, 10, 31), (3, 0.1, 1)])
@@ -153,5 +155,5 @@ def test_overdue_restore_check_is_spread_out_until_it_is_far_behind(tmp_path, mo
     monkeypatch.setattr(machine.current_machine, "random", lambda: 0.9)
     monkeypatch.setattr(asyncio, "sleep", sleep)
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(RestoreCheck(None, tmp_path / "drill", lambda: days * 86_400).run())
+        asyncio.run(PeriodicRestoreCheck(None, tmp_path / "drill", lambda: days * 86_400).run())
     assert least <= pauses[0] <= most

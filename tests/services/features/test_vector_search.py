@@ -187,9 +187,9 @@ def test_internal_tables_stay_out_of_table_lists(indexed):
     assert (inspector.get_table_names(), inspector.get_indexes("docs")) == (["docs"], [])
     engine.dispose()
     for listing in (
-        completion._TABLES_SQL,
+        completion._TABLE_AND_VIEW_NAMES_SQL,
         table_sql._TABLES_SQL,
-        f"SELECT name FROM sqlite_schema WHERE {dot_commands._USER_OBJECT_CONDITION_SQL}",
+        f"SELECT name FROM sqlite_schema WHERE {dot_commands._EXCLUDE_INTERNAL_OBJECTS_SQL}",
     ):
         assert [row[0] for row in indexed.execute(listing) if not row[0].startswith("sqlite_")] == ["docs"]
     assert indexed.execute(database_routes._COUNT_TABLES_SQL).rows == [(1,)]

@@ -8,7 +8,7 @@ from tests.services.local_system import LocalSystem
 
 from raylite.actors.host import monitor
 from raylite.actors.host.host import Host
-from raylite.actors.stream.codec import decode_payload, encode_payload
+from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
 from raylite.policies.errors import Cancelled, StatementError
 from raylite.policies.hosting import HostAssignments
 from raylite.policies.query import Mode, Query, Statement, error_from_failure
@@ -96,11 +96,11 @@ def test_queries_of_guests_are_listed_and_cancelled(tmp_path):
     async def body():
         async with hosted(tmp_path) as (host, _), asyncio.timeout(60):
             query = Query("b" * 16, Mode.RUN, (Statement(endless),), "", 60.0, number=0x5F3A)
-            reply = asyncio.create_task(host.call_guest("primary:b", "ask", encode_payload(query)))
+            reply = asyncio.create_task(host.call_guest("primary:b", "ask", encode_wire_message(query)))
             while not (running := await host.queries()):
                 await asyncio.sleep(0.01)
             assert (running[0].actor, running[0].query_id) == ("primary:b", query.number)
             await host.call_guest("primary:b", "cancel", query.number)
-            assert isinstance(error_from_failure(decode_payload(await reply)), Cancelled)
+            assert isinstance(error_from_failure(decode_wire_message(await reply)), Cancelled)
 
     asyncio.run(body())

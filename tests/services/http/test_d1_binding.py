@@ -12,7 +12,7 @@ from tests.services.d1_client import Client, OneToken, served
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.tokens import Scope
-from raylite.router.http.requests import SqlWithParams, decode_request, split_into_statement_groups
+from raylite.router.http.requests import SqlWithParams, decode_query_request_body, split_into_statement_groups
 
 TOKEN = "x-cf-d1-session-commit-token"
 ROWS = "?resultsFormat=ROWS_AND_COLUMNS"
@@ -60,7 +60,7 @@ async def check_invalid_unicode(client: Client) -> None:
     sent = ["hi\ud83d", "\ude00\ud83d\U0001f600", "\\ud83d", "\\\ud83d"]
     stored = ["hi\ufffd", "\ufffd\ufffd\U0001f600", "\\ud83d", "\\\ufffd"]
     body = json.dumps({"sql": "SELECT ?, ?, ?, ?", "params": sent}).encode()
-    assert [*decode_request(body)[0][0].statements[0].params] == stored
+    assert [*decode_query_request_body(body)[0][0].statements[0].params] == stored
     assert [
         *split_into_statement_groups([SqlWithParams("SELECT ?, ?, ?, ?", [*sent])])[0].statements[0].params
     ] == stored

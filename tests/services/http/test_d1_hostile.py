@@ -20,7 +20,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.tokens import Scope
 from raylite.router.http import requests
-from raylite.router.http.error_text import RefusedQuery, error_text
+from raylite.router.http.error_text import InvalidQueryRequest, error_text
 
 GRAPHQL = "/client/v4/graphql"
 OPEN = {("GET", "/openapi.json"), ("HEAD", "/openapi.json")}
@@ -275,5 +275,5 @@ def test_too_many_things_in_one_request_are_refused_before_any_is_looked_at(
 ) -> None:
     """Looking at each took a gateway's loop for seconds."""
     monkeypatch.setattr(requests, look, None)
-    with pytest.raises(RefusedQuery):
-        requests.decode_request(body)
+    with pytest.raises(InvalidQueryRequest):
+        requests.decode_query_request_body(body)

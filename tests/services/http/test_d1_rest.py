@@ -27,7 +27,7 @@ from raylite.policies.errors import (
 from raylite.policies.tokens import Scope
 from raylite.router.http.envelope import error_response
 from raylite.router.http.ports import AllowAllAuthorizer, Leave
-from raylite.router.http.reading import format_database_uuid, normalize_name_or_id
+from raylite.router.http.reading import format_database_uuid, normalize_database_name_or_id
 
 D1 = "/client/v4/accounts/a/d1/database"
 SHOP = f"{D1}/shop"
@@ -315,8 +315,8 @@ def test_an_id_with_dashes_is_the_database_that_a_token_is_for(tmp_path: Path) -
         assert (await client.post(f"{D1}/{UUID}/query", asked, **bearer)).status == 200
         assert code(await client.post(f"{D1}/{UUID[:-1]}0/query", asked, **bearer)) == (403, 10000)
 
-    served(tmp_path, case, OneToken(Scope.WRITE, databases=(normalize_name_or_id(UUID),)))
-    assert format_database_uuid(normalize_name_or_id(UUID)) == UUID
+    served(tmp_path, case, OneToken(Scope.WRITE, databases=(normalize_database_name_or_id(UUID),)))
+    assert format_database_uuid(normalize_database_name_or_id(UUID)) == UUID
 
 
 def test_every_administrative_act_leaves_a_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

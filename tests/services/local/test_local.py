@@ -32,7 +32,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.system import REGISTRY_ACTOR_NAME, Settings, primary_name
 from raylite.router.client import api
-from raylite.router.client.admin import open_handle
+from raylite.router.client.admin import open_database_handle
 from raylite.router.client.runtime import Runtime
 
 TEST = """
@@ -117,12 +117,12 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
     async def use() -> None:
         system = LocalSystem(tmp_path)
         settings = await system.start()
-        surroundings = PeerActorClient(system.call_process)
+        surroundings = PeerActorClient(system.call_top_level_actor)
         runtime = Runtime(
             msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), peers=surroundings
         )
         entry = await surroundings.call(REGISTRY_ACTOR_NAME, "create", "shop", "", LOCAL_NODE, "auto")
-        database = open_handle(runtime, entry, LOCAL_NODE)
+        database = open_database_handle(runtime, entry, LOCAL_NODE)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         system._actors_by_name[primary_name("shop")].environment.crash(RuntimeError("a fault"))
         await database.prepare("INSERT INTO t VALUES (2)").run()
@@ -139,7 +139,7 @@ class World:
     """A system, and a client that reads no copy's file."""
 
     def __init__(self, system: LocalSystem, settings: Settings, elsewhere: Path) -> None:
-        self.surroundings = PeerActorClient(system.call_process)
+        self.surroundings = PeerActorClient(system.call_top_level_actor)
         self.runtime = Runtime(
             msgspec.structs.replace(settings, data_dir=str(elsewhere)), peers=self.surroundings
         )
@@ -150,7 +150,7 @@ class World:
 
     async def rows(self, entry: DatabaseEntry) -> set[Any]:
         """What the table of this database has."""
-        found = await (open_handle(self.runtime, entry, LOCAL_NODE)).prepare("SELECT n FROM t").raw()
+        found = await (open_database_handle(self.runtime, entry, LOCAL_NODE)).prepare("SELECT n FROM t").raw()
         return {number for (number,) in found}
 
 
@@ -174,7 +174,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
         raise Unreachable("the fork's node", "it is another one")
 
     async def case(world: World) -> None:
-        database = open_handle(
+        database = open_database_handle(
             world.runtime, await world.ask("create", "shop", "", LOCAL_NODE, "auto"), LOCAL_NODE
         )
         await database.exec("CREATE TABLE t (n)")
@@ -199,7 +199,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
 
 def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def case(world: World) -> None:
-        database = open_handle(
+        database = open_database_handle(
             world.runtime, await world.ask("create", "shop", "", LOCAL_NODE, "auto"), LOCAL_NODE
         )
         await database.exec("CREATE TABLE t (n)")
@@ -227,7 +227,7 @@ def test_a_deleted_database_leaves_no_connection_open(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         counts = list[int]()
         for number in range(4):
-            database = open_handle(
+            database = open_database_handle(
                 world.runtime, await world.ask("create", f"x{number}", "", LOCAL_NODE, "auto"), LOCAL_NODE
             )
             await database.exec("CREATE TABLE t (n)")
@@ -245,7 +245,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
     async def case(world: World) -> None:
         ask, rows, acknowledged = world.ask, world.rows, set[int]()
         shop = await ask("create", "shop", "", LOCAL_NODE, "auto")
-        database = open_handle(world.runtime, shop, LOCAL_NODE)
+        database = open_database_handle(world.runtime, shop, LOCAL_NODE)
         await database.exec("CREATE TABLE t (n)")
 
         async def write(numbers: Iterable[int]) -> None:
@@ -306,7 +306,7 @@ def test_a_database_whose_deletion_fails_answers_again(
 
     async def case(world: World) -> None:
         shop = await world.ask("create", "shop", "", LOCAL_NODE, "auto")
-        database = open_handle(world.runtime, shop, LOCAL_NODE)
+        database = open_database_handle(world.runtime, shop, LOCAL_NODE)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         with monkeypatch.context() as patched:
             patched.setattr(Catalogue, "delete", refuse)

@@ -19,7 +19,7 @@ from raylite.actors.primary.outbox import PeerOutbox
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.policies.bookmark import initial_bookmark
 
 
@@ -97,8 +97,8 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
     ("actor", "owner", "name"),
     [
         ("primary:shop", DatabaseDirectory, "create_and_lock"),
-        ("primary:shop", DatabaseFileGeneration, "create_from_previous"),
-        ("primary:shop", PrimaryFile, "__init__"),
+        ("primary:shop", DatabaseFileGeneration, "take_over_previous_file"),
+        ("primary:shop", PrimaryDatabaseFile, "__init__"),
         ("replica:shop:weur", DatabaseDirectory, "create_and_lock"),
         ("replica:shop:weur", ReplicaFile, "__init__"),
         ("follower:5", Journal, "open"),
@@ -124,10 +124,11 @@ def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
     start = initial_bookmark("shop")
     made = LogEntryWriter(1, start, 0, lambda: 0).create_empty_entry()
     made = msgspec.structs.replace(
-        made, data_source=WalChunk(decode_header(made.data_source)[0], (), (), bytes)
+        made,
+        encoded_bytes_or_wal_chunk=WalChunk(decode_header(made.encoded_bytes_or_wal_chunk)[0], (), (), bytes),
     )
     window = SimpleNamespace(
-        first_ordinal=0, run=lambda *_: [made], chunk_at=lambda _: made, position_before=lambda _: start
+        first_ordinal=0, run=lambda *_: [made], chunk_at=lambda _: made, position_before_chunk=lambda _: start
     )
 
     async def main():

@@ -124,7 +124,7 @@ async def check_times(database: AsyncDatabase, hour: Hour, times: list[datetime]
 def many_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     """The hour takes seconds: cold storage is kept in order as often, and followers forget what it has."""
     monkeypatch.setattr(limits, "COLD_SNAPSHOT_CHECK_SECONDS", 0.2)
-    monkeypatch.setattr(limits, "COMPACTION_DELAY_SECONDS", 0.5)
+    monkeypatch.setattr(limits, "LOG_COMPACTION_DELAY_SECONDS", 0.5)
     monkeypatch.setattr(ArchiveState.needs_snapshot, "__defaults__", (1 << 20, 20))
 
 
@@ -145,7 +145,7 @@ def test_every_moment_of_a_busy_hour_is_as_it_was(
             def by_the_hour(_: Primary) -> int:
                 return hour.wall_us()
 
-            monkeypatch.setattr(Primary, "_time_us", by_the_hour)
+            monkeypatch.setattr(Primary, "_log_timestamp_us", by_the_hour)
             await hour.pass_by()
             await look_back(system, driver.database(), hour)
         finally:

@@ -14,7 +14,7 @@ from tests.services.local_system import LocalSystem
 from tests.services.primary.test_system import running
 
 from raylite.actors.service.service import ActorService
-from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, PartlyApplied, TransactionLost
 from raylite.policies.query import Query, Statement
@@ -127,13 +127,13 @@ def test_a_long_query_ends_when_its_caller_has_gone(tmp_path: Path, sql: str, sh
 
 def test_no_read_over_http_runs_on_the_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some steps of SQLite's take for ever, and nothing interrupts them: `instr` of long texts."""
-    runs, texts = PrimaryFile.run_query, list[str]()
+    runs, texts = PrimaryDatabaseFile.run_query, list[str]()
 
-    def noted(self: PrimaryFile, query: Query, *options: Any) -> JobResult:
+    def noted(self: PrimaryDatabaseFile, query: Query, *options: Any) -> JobResult:
         texts.extend([one.sql for one in query.statements])
         return runs(self, query, *options)
 
-    monkeypatch.setattr(PrimaryFile, "run_query", noted)
+    monkeypatch.setattr(PrimaryDatabaseFile, "run_query", noted)
 
     async def scenario(system: LocalSystem, _: AsyncDatabase) -> None:
         driver = Driver(system)

@@ -68,7 +68,9 @@ async def tenants(
         "for_dedicated_actor",
         lambda *_: ProcessContext(None, resources, FunctionProcessPool(config, 1)),
     )
-    patch.setattr(ProcessContext, "stop_unless_shared", lambda hosting: hosting.function_process_pool.stop())
+    patch.setattr(
+        ProcessContext, "stop_unless_owned_by_host", lambda hosting: hosting.function_process_pool.stop()
+    )
     try:
         async with asyncio.timeout(120):
             await system.start()
@@ -281,7 +283,7 @@ def test_idle_database_releases_connections_and_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared, "IDLE_CACHE_RELEASE_SECONDS", 0.02)
-    monkeypatch.setattr("raylite.actors.scheduler.thread_pool.THREAD_IDLE_SECONDS", 0.02)
+    monkeypatch.setattr("raylite.actors.scheduler.thread_pool.THREAD_IDLE_EXIT_SECONDS", 0.02)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:

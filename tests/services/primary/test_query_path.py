@@ -15,7 +15,15 @@ from tests.services.local_system import LocalSystem
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, StatementError
-from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, Statement, error_from_failure
+from raylite.policies.query import (
+    RESEND_AS_WRITE_RESPONSE,
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    Statement,
+    error_from_failure,
+)
 
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
@@ -82,7 +90,7 @@ def test_expected_read_never_writes(tmp_path: Path, actor: str) -> None:
             ("PRAGMA user_version = 7", Mode.RUN),
             ("SELECT 1; DROP TABLE t", Mode.SCRIPT),
         ]:
-            with pytest.raises(Error, match=NEEDS_WRITER.error):
+            with pytest.raises(Error, match=RESEND_AS_WRITE_RESPONSE.error):
                 await shop.send(actor, sql, mode=mode, expect_read=True)
         after = await shop.send(PRIMARY, "SELECT a FROM t")
         assert (after.bookmark, after.results[0].rows) == (before, [])

@@ -12,7 +12,7 @@ from tests.services.cold.test_compaction import begin, restarted, run, trimmed
 from tests.services.local_system import LocalSystem
 
 from raylite.actors.replica.replica import Replica
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -25,7 +25,7 @@ INSERT = "INSERT INTO t VALUES (77) RETURNING n + 1"
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "COMPACTION_DELAY_SECONDS", 0.1)
+    monkeypatch.setattr(limits, "LOG_COMPACTION_DELAY_SECONDS", 0.1)
 
 
 async def send(system: LocalSystem, *, actor: str = "primary:shop", sql: str = INSERT) -> Answer:
@@ -80,7 +80,7 @@ def test_a_replica_that_has_waited_leaves_the_primary_the_rest_of_the_time(
     def not_yet(_replica: Replica, _query: Query) -> None:
         return None
 
-    def note(connection: Connection, payload: Payload, seconds: float) -> Awaitable[Payload | None]:
+    def note(connection: Connection, payload: WireMessage, seconds: float) -> Awaitable[WireMessage | None]:
         if isinstance(payload, Query):
             left.append(payload.seconds)
         return ask(connection, payload, seconds)
@@ -91,7 +91,7 @@ def test_a_replica_that_has_waited_leaves_the_primary_the_rest_of_the_time(
         await system.query(replica.name, "SELECT 1")
         monkeypatch.setattr(Connection, "request", note)
         monkeypatch.setattr(Replica, "_wait_for_bookmark", never_reached)
-        monkeypatch.setattr(Replica, "_try_read", not_yet)
+        monkeypatch.setattr(Replica, "_start_local_read_if_ready", not_yet)
         await send(system, actor=replica.name)
 
     run(tmp_path, case)

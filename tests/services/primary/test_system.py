@@ -101,7 +101,7 @@ def test_a_new_replica_answers_nothing_itself_before_it_has_all_that_was_committ
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It counted as caught up after the first of many messages, and showed a new session the database's youth."""
-    monkeypatch.setattr(limits, "FOLLOWER_LOG_READ_BYTES", 1)
+    monkeypatch.setattr(limits, "FOLLOWER_LOG_BYTES_PER_READ", 1)
 
     async def case(system: LocalSystem) -> None:
         for a in range(60):

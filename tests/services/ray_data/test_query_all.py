@@ -61,7 +61,7 @@ def system():
 def without_ray(system, monkeypatch):
     monkeypatch.setattr(ray.data, "read_datasource", read_datasource)
     monkeypatch.setattr(ray.data, "from_arrow", lambda table: FakeDataset([table]))
-    monkeypatch.setattr(api, "is_local", lambda: False)
+    monkeypatch.setattr(api, "uses_in_process_system", lambda: False)
     monkeypatch.setattr(fan_out, "MIN_DATABASES_PER_TASK", 1)
 
 
@@ -147,14 +147,14 @@ def test_failure_names_the_database_or_is_skipped():
 
 def test_deleted_database_is_left_out(monkeypatch):
     raylite.connect("tenant-gone", create=True)
-    open_entry = api.open_catalogue_entry
+    open_entry = api.open_database_from_entry
 
     async def delete_first(entry):
         if entry.name == "tenant-gone":
             await process.peers.registry(60).delete(entry.name)
         return await open_entry(entry)
 
-    monkeypatch.setattr(api, "open_catalogue_entry", delete_first)
+    monkeypatch.setattr(api, "open_database_from_entry", delete_first)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 0.01)
     assert query("tenant-[ag]*", "SELECT 1")["database"].to_pylist() == ["tenant-a"]
 

@@ -36,4 +36,4 @@ def test_placement_reaches_the_registry(monkeypatch):
 def test_invalid_placement_starts_nothing():
     with pytest.raises(raylite.ParameterError, match="not a placement"):
         raylite.local(placement="hosted")
-    assert not api.is_local()
+    assert not api.uses_in_process_system()

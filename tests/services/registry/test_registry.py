@@ -494,7 +494,7 @@ def test_deletion_waits_for_the_completion_of_a_half_created_database(
             await world.create("a")
         world.cluster.alive = list(NODES)
         (first,) = await world.now.databases()
-        join, deletions = LogBootstrapper.choose_and_join_followers, []
+        join, deletions = LogBootstrapper.create_initial_membership, []
 
         async def joined_late(bootstrapper: LogBootstrapper, entry: DatabaseEntry) -> Members:
             monkeypatch.undo()
@@ -504,7 +504,7 @@ def test_deletion_waits_for_the_completion_of_a_half_created_database(
             assert not done
             return members
 
-        monkeypatch.setattr(LogBootstrapper, "choose_and_join_followers", joined_late)
+        monkeypatch.setattr(LogBootstrapper, "create_initial_membership", joined_late)
         assert (await world.now.lookup("a")).database_id == first.database_id
         await asyncio.gather(*deletions)
         await world.create("a")

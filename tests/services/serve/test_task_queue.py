@@ -16,7 +16,7 @@ from raylite.router.serve import task_queue
 from raylite.serve import TaskQueue
 
 raylite.local()
-task_queue._LEASE_SECONDS = 0.5
+task_queue._TASK_LEASE_SECONDS = 0.5
 config = TaskProcessorConfig(
     queue_name="sums", adapter="raylite.serve.TaskQueue", adapter_config={"database": "jobs"}, max_retries=1,
     failed_task_queue_name="failed", unprocessable_task_queue_name="unknown",

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from tests.simulation.core.copies import DatabaseFile
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, decode_header, encoded_write_outcomes
+from raylite.actors.core.chunk import Chunk, decode_header, encoded_idempotency_records
 from raylite.policies.bookmark import Bookmark
 
 if TYPE_CHECKING:
@@ -48,8 +48,8 @@ class Cold:
             if until is not None and chunk.position.sequence > until.sequence:
                 break
             file.write(encoded)
-            keys.add_encoded_outcomes(
-                chunk.position.sequence, encoded_write_outcomes(decode_header(encoded)[0])
+            keys.add_encoded_write_results(
+                chunk.position.sequence, encoded_idempotency_records(decode_header(encoded)[0])
             )
             if chunk.is_last_in_entry:
                 file.reach(chunk.position, keys)

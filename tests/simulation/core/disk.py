@@ -11,10 +11,10 @@ import msgspec
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.log_effects import (
+    JournalWriteEffect,
     StoreChunk,
     StoreCommitPosition,
     StoreDatabaseDeleted,
-    StoreEffect,
     StoreInitialMembers,
     StoreLogBase,
     StoreLogDiscarded,
@@ -32,7 +32,7 @@ class StoreFollowerJoined(msgspec.Struct, frozen=True):
     incarnation: str
 
 
-Change = StoreFollowerJoined | StoreEffect
+Change = StoreFollowerJoined | JournalWriteEffect
 
 
 class Full(enum.Enum):

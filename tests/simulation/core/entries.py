@@ -18,7 +18,7 @@ from raylite.actors.core.chunk import (
     encode,
     encode_members,
 )
-from raylite.actors.core.idempotency import encode_keyed_outcomes
+from raylite.actors.core.idempotency import encode_idempotency_records
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
@@ -78,7 +78,7 @@ class Writer:
     def write(self, write: int, pages: Sequence[int], per_chunk: int) -> list[NewChunk]:
         """An entry of this write, with so many pages in a chunk."""
         parts = [pages[first : first + per_chunk] for first in range(0, len(pages), per_chunk)]
-        return self._entry(EntryKind.WRITE, encode_keyed_outcomes([key(write)]), parts, write)
+        return self._entry(EntryKind.WRITE, encode_idempotency_records([key(write)]), parts, write)
 
     def _entry(
         self, kind: EntryKind, extra: bytes, parts: Sequence[Sequence[int]], write: int

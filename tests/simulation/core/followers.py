@@ -133,7 +133,7 @@ class FollowerProcess(Process):
         assert self.log is not None, "a promise waits in a log"
         if self.disk.full is not Full.ALL:
             self.carry_out(self.log.tick(self.now()), 0)
-        if self.log.has_deferred_promise_request:  # for a lease, or for space on the disk
+        if self.log.has_promise_awaiting_lease_expiry:  # for a lease, or for space on the disk
             self.after(DEFAULT_CONFIG.lease_seconds / 20, self._tick)
         else:
             self._promises = 0
@@ -146,7 +146,7 @@ class FollowerProcess(Process):
                     self._when_stored(partial(cast(Answer, to), message))
                 case core.ScanJournalForChunks():
                     raise AssertionError("nothing was forgotten")
-                case core.ReadChunksAtKnownLocations():
+                case core.ReadChunksAtJournalOffsets():
                     self._when_stored(partial(self._load, effect))
                 case _:
                     self.disk.write(effect, epoch)
@@ -162,7 +162,7 @@ class FollowerProcess(Process):
         elif isinstance(change, StoreLogDiscarded):
             checkers.violated(Checker.KEPT, f"{self.name} discarded its log")
 
-    def _load(self, effect: core.ReadChunksAtKnownLocations) -> None:
+    def _load(self, effect: core.ReadChunksAtJournalOffsets) -> None:
         assert callable(effect.reply_to), "a reply's address is whom to call"
         data: list[bytes] = []
         for chunk in effect.chunks:

@@ -10,7 +10,7 @@ from tests.simulation.core.history import Kind, Operation
 
 from raylite.actors.core import leader, messages, primary, progress, takeover
 from raylite.actors.core.catch_up import PeerCatchUp
-from raylite.actors.core.gate import QueryGate, Respond, ResponseAwaitingCommit
+from raylite.actors.core.gate import QueryGate, ResponseAwaitingCommit, SendQueryResponse
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.progress import PeerProgress
@@ -40,9 +40,12 @@ class CountsSequences(leader.Leader):
         self, peer: PeerProgress, reply: messages.Appended, now: float
     ) -> Sequence[leader.Effect]:
         window, sequence = self.chunk_window, reply.position.sequence
-        if window.ordinal_after(reply.position) is None and sequence >= window.start_position.sequence:
+        if (
+            window.chunk_ordinal_after_position(reply.position) is None
+            and sequence >= window.start_position.sequence
+        ):
             positions = [
-                window.position_before(ordinal)
+                window.position_before_chunk(ordinal)
                 for ordinal in range(window.first_ordinal, window.end_ordinal + 1)
             ]
             reached = [position for position in positions if position.sequence <= sequence][-1]
@@ -82,7 +85,7 @@ class LeasedFromTheAnswer(leader.Leader):
 
 
 class VotersLeasedFromTheAnswer(Voters):
-    def _make_peer(self, member: Member, now: float) -> PeerProgress:
+    def _make_follower_progress(self, member: Member, now: float) -> PeerProgress:
         return PeerLeasedFromTheAnswer(
             progress.follower_peer_id(member), member, self._chunk_window.start_position, now
         )
@@ -104,7 +107,7 @@ class AsksOneSetOnly(leader.Leader):
 
 
 class VotersOfOneSet(Voters):
-    def _quorum_sets(self) -> Members:
+    def _member_sets_needing_quorum(self) -> Members:
         return Members(self.members.incoming or self.members.current)
 
 
@@ -117,8 +120,8 @@ class EndsChangesEarly(leader.Leader):
 
 class HastyMembership(leader.MembershipChange):
     def on_commit_advanced(self) -> list[leader.ProposeMembers]:
-        self._uncommitted_entry_end_chunk_ordinal = (
-            0 if self._voters.members.incoming else self._uncommitted_entry_end_chunk_ordinal
+        self._uncommitted_membership_entry_end = (
+            0 if self._voters.members.incoming else self._uncommitted_membership_entry_end
         )
         return super().on_commit_advanced()
 
@@ -131,12 +134,12 @@ class TalksMuch(leader.Leader):
 
 
 class TalkativeSender(AppendSender):
-    def _commit_position_for(self, peer: PeerProgress, end: int) -> Bookmark:
+    def _commit_position_to_send(self, peer: PeerProgress, end: int) -> Bookmark:
         return self._commit_index.position
 
     def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         behind = (
-            peer.can_send(self._flow_limits.max_inflight_bytes)
+            peer.can_send_chunks(self._flow_limits.max_inflight_bytes)
             and peer.next_chunk_ordinal < self._chunk_window.end_ordinal
         )
         return [
@@ -150,7 +153,7 @@ class TalkativeSender(AppendSender):
 
 class WritesAdoptedTailIntoFile(primary.PrimaryStateMachine):
     def become_leader(self, adopted: takeover.AdoptedLog, now: float) -> list[primary.Effect]:
-        return [*super().become_leader(adopted, now), primary.StartReplay(adopted.tail)]
+        return [*super().become_leader(adopted, now), primary.ReplayLogIntoDatabase(adopted.tail)]
 
 
 class SkipsGateForReads(primary.PrimaryStateMachine):
@@ -159,16 +162,16 @@ class SkipsGateForReads(primary.PrimaryStateMachine):
 
 
 class QueriesWithoutGateForReads(QueryGate):
-    def on_query_finished(self, waiting: ResponseAwaitingCommit, now: float) -> list[Respond]:
+    def on_query_finished(self, waiting: ResponseAwaitingCommit, now: float) -> list[SendQueryResponse]:
         if waiting.is_write:
             return super().on_query_finished(waiting, now)
-        return [Respond(waiting.request_token, waiting.required_commit_position, None)]
+        return [SendQueryResponse(waiting.request_token, waiting.required_commit_position, None)]
 
 
 class SkipsGateForErrors(primaries.Primary):
     def finish(self, waiting: ResponseAwaitingCommit, operation: Operation) -> None:
         if operation.kind is Kind.FAIL:
-            self.carry_out([Respond(waiting.request_token, waiting.required_commit_position, None)])
+            self.carry_out([SendQueryResponse(waiting.request_token, waiting.required_commit_position, None)])
         else:
             super().finish(waiting, operation)
 
@@ -179,8 +182,10 @@ class ChecksNoLease(primary.PrimaryStateMachine):
 
 
 class QueriesWithoutLease(QueryGate):
-    def _release_responses(self, waiting: Sequence[ResponseAwaitingCommit], now: float) -> list[Respond]:
-        return [Respond(one.request_token, one.required_commit_position, None) for one in waiting]
+    def _release_responses(
+        self, waiting: Sequence[ResponseAwaitingCommit], now: float
+    ) -> list[SendQueryResponse]:
+        return [SendQueryResponse(one.request_token, one.required_commit_position, None) for one in waiting]
 
 
 class KeepsToTheMembersItWasTold(primary.PrimaryStateMachine):

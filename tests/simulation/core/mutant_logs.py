@@ -12,7 +12,7 @@ from tests.simulation.core.cores import describe
 from raylite.actors.core import follower, messages, replica
 from raylite.actors.core import log as store
 from raylite.actors.core.chunk import Chunk, decode_header
-from raylite.actors.core.log_effects import StoreEffect, StoreLogBase
+from raylite.actors.core.log_effects import JournalWriteEffect, StoreLogBase
 from raylite.actors.core.log_index import LogBase, LogIndex
 from raylite.policies.bookmark import Bookmark, extend_log_digest
 from raylite.policies.quorum import Member, Members
@@ -28,13 +28,13 @@ def holding(kind: type[store.StoredLog]) -> type[follower.FollowerLog]:
     return Holding
 
 
-def promising(kind: type[follower.PromiseState]) -> type[follower.FollowerLog]:
+def promising(kind: type[follower.EpochPromiseAndLease]) -> type[follower.FollowerLog]:
     """A follower that promises and gives leases in this way."""
 
     class Promising(follower.FollowerLog):
         def __init__(self, *log: Any, started: float, **options: Any) -> None:
             super().__init__(*log, started=started, **options)
-            self.promise_state = kind(self.promised_epoch, started)
+            self.epoch_promise_and_lease = kind(self.promised_epoch, started)
 
     return Promising
 
@@ -58,25 +58,25 @@ class TruncatesWhatFollows(store.StoredLog):
 
 
 class CommitsAsSent(store.StoredLog):
-    def _capped_commit_position(self, message: messages.Append) -> Bookmark:
+    def _commit_position_capped_to_append(self, message: messages.Append) -> Bookmark:
         return message.committed
 
 
 class CommitsUpToItsTail(store.StoredLog):
-    def _capped_commit_position(self, message: messages.Append) -> Bookmark:
+    def _commit_position_capped_to_append(self, message: messages.Append) -> Bookmark:
         return min(
             message.committed, self.log_index.last_entry_position, key=lambda position: position.sequence
         )
 
 
 class DropsWhatFollowsABase(store.StoredLog):
-    def restart_after_entry(self, base: LogBase) -> list[StoreEffect]:
+    def reset_to_start_after_entry(self, base: LogBase) -> list[JournalWriteEffect]:
         self.log_index, self.commit_position = LogIndex.create_starting_after(base), base.position
         return [StoreLogBase(base)]
 
 
 class CompactsAllItHolds(store.StoredLog):
-    def compact(self, held: Bookmark) -> list[StoreEffect]:
+    def compact(self, held: Bookmark) -> list[JournalWriteEffect]:
         self.commit_position = self.log_index.last_entry_position
         return super().compact(self.commit_position)
 
@@ -87,16 +87,16 @@ class PromisesTheNewEpochAsItsTail(follower.FollowerLog):
 
 
 class PromisesNothingByAppend(follower.FollowerLog):
-    def _promise_epoch_if_higher(self, epoch: int) -> list[StoreEffect]:
+    def _promise_epoch_if_higher(self, epoch: int) -> list[JournalWriteEffect]:
         return []
 
 
-class ForgetsItsLease(follower.PromiseState):
-    def _lease_after_restart(self, started: float) -> follower.Lease:
+class ForgetsItsLease(follower.EpochPromiseAndLease):
+    def _lease_assumed_after_restart(self, started: float) -> follower.Lease:
         return follower.Lease(self.promised_epoch, "", started)
 
 
-class ClaimsToRenew(follower.PromiseState):
+class ClaimsToRenew(follower.EpochPromiseAndLease):
     def renew_lease(self, epoch: int, directory: str, now: float) -> bool:
         super().renew_lease(epoch, directory, now)
         return True

@@ -13,7 +13,7 @@ from tests.simulation.core.network import Connection, Link
 from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
+from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendRebase
 from raylite.actors.core.leader import NotifyReplicaOfDivergence
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
@@ -28,7 +28,12 @@ if TYPE_CHECKING:
     from tests.simulation.core.replicas import Replica
 
 Effect = (
-    SendAppend | SendPromiseRequest | ForwardChunks | FetchChunks | SendRebase | NotifyReplicaOfDivergence
+    SendAppend
+    | SendPromiseRequest
+    | ForwardChunksToLaggingPeer
+    | FetchChunksFromFollower
+    | SendRebase
+    | NotifyReplicaOfDivergence
 )
 READ_BYTES = 1500
 LOST_BYTES = 0.02
@@ -73,9 +78,9 @@ class Outgoing:
                 self._send_from_window(effect)
             case SendPromiseRequest():
                 self._ask(effect)
-            case ForwardChunks():
+            case ForwardChunksToLaggingPeer():
                 self._append(effect, list(effect.chunks))
-            case FetchChunks():
+            case FetchChunksFromFollower():
                 self.read(effect.source_follower, effect.after_position, partial(self._fetched, effect))
             case SendRebase():
                 self._rebase(effect)
@@ -132,7 +137,7 @@ class Outgoing:
             answer,
         )
 
-    def _fetched(self, effect: FetchChunks, reply: m.FollowerReply) -> None:
+    def _fetched(self, effect: FetchChunksFromFollower, reply: m.FollowerReply) -> None:
         primary = self._primary
         chunks = (
             primary.around.cores.describe(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
@@ -162,7 +167,7 @@ class Outgoing:
         """Forgets what the window has forgotten, and now and then more of what is committed."""
         leader = self._primary.core.leader
         assert leader is not None, "a leader commits"
-        committed = leader.chunk_window.ordinal_after(leader.commit_position)
+        committed = leader.chunk_window.chunk_ordinal_after_position(leader.commit_position)
         if committed is not None and world.chance(LOST_BYTES):
             for ordinal in [one for one in self._bytes if one < committed]:
                 del self._bytes[ordinal]
@@ -193,7 +198,7 @@ class Outgoing:
             primary.core.on_chunks_unavailable(effect.peer_id, effect.first_chunk_ordinal, primary.now())
         )
 
-    def _append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
+    def _append(self, effect: SendAppend | ForwardChunksToLaggingPeer, chunks: list[bytes]) -> None:
         leader = self._primary.core.leader
         if leader is None or effect.peer_id not in leader.peers:
             return
@@ -210,7 +215,7 @@ class Outgoing:
             effect.commit_position,
             1,
             () if member else self._epochs(effect.peer_id),
-            on_demand=self._primary.core.has_on_demand_heartbeats,
+            on_demand=self._primary.core.omits_periodic_heartbeats,
         )
         if member is not None:
             self._post(member, message, partial(self._received, effect.peer_id))

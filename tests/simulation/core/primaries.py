@@ -21,9 +21,9 @@ from tests.simulation.core.world import Action, Process
 
 from raylite.actors.core import leader as lead
 from raylite.actors.core import primary as core
-from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
-from raylite.actors.core.gate import Respond, ResponseAwaitingCommit
-from raylite.actors.core.idempotency import IdempotencyKeys, encode_keyed_outcomes
+from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendRebase
+from raylite.actors.core.gate import ResponseAwaitingCommit, SendQueryResponse
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_records
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import SendPromiseRequest
@@ -91,7 +91,7 @@ class Primary(Process):
         if leader is not None and leader.voters.responsive_member_count(self.now()) < len(
             leader.members.all_members
         ):
-            self.carry_out(self.core.contact_followers(self.now()))
+            self.carry_out(self.core.send_due_heartbeats_and_probes(self.now()))
 
     def resume(self) -> None:
         """As SIGCONT does."""
@@ -107,7 +107,7 @@ class Primary(Process):
         try:
             queries_of(self.core).admit(request.bookmark, self.now())
         except Error as error:
-            self.carry_out(self.core.contact_followers(self.now()))
+            self.carry_out(self.core.send_due_heartbeats_and_probes(self.now()))
             request.reply(error)
             return
         full = queries_of(self.core).write_rejection_error(self.now())
@@ -126,10 +126,10 @@ class Primary(Process):
         wrote = operation.kind is Kind.WRITE
         forgotten = wrote and self._is_forgotten(request)
         wrote = wrote and not forgotten
-        if wrote and self.keys.find_outcome(key(operation.write)) is None:
+        if wrote and self.keys.find_write_result(key(operation.write)) is None:
             self.pages.update(dict.fromkeys(operation.pages, operation.write))
-            self.keys.add_encoded_outcomes(
-                self._writer.tail.sequence + 1, encode_keyed_outcomes([key(operation.write)])
+            self.keys.add_encoded_write_results(
+                self._writer.tail.sequence + 1, encode_idempotency_records([key(operation.write)])
             )
             self._make(self._writer.write(operation.write, operation.pages, operation.per_chunk), operation)
         seen = self.pages.get(FIRST_PAGE, 0)
@@ -140,14 +140,14 @@ class Primary(Process):
 
     def _is_forgotten(self, request: Request) -> bool:
         """Whether nobody can say if another attempt was run."""
-        known = self.keys.find_outcome(key(request.operation.write)) is not None
+        known = self.keys.find_write_result(key(request.operation.write)) is not None
         return not known and self.keys.may_have_evicted_keys_since(request.since)
 
     def finish(self, waiting: ResponseAwaitingCommit, operation: Operation) -> None:
         """A query has run; its response leaves when the core says so."""
         self.carry_out(self.core.on_query_finished(waiting, self.now()))
 
-    def _respond(self, effect: Respond) -> None:
+    def _respond(self, effect: SendQueryResponse) -> None:
         token, answer = cast("tuple[int, Answer]", effect.token)
         found = self.pending.pop(token, None)
         if found is None:
@@ -234,13 +234,13 @@ class Primary(Process):
                 case (
                     SendAppend()
                     | SendPromiseRequest()
-                    | ForwardChunks()
-                    | FetchChunks()
+                    | ForwardChunksToLaggingPeer()
+                    | FetchChunksFromFollower()
                     | SendRebase()
                     | lead.NotifyReplicaOfDivergence()
                 ):
                     self.outgoing.carry_out(effect)
-                case Respond():
+                case SendQueryResponse():
                     self._respond(effect)
                 case lead.Committed():
                     self._committed(effect.position)
@@ -248,7 +248,7 @@ class Primary(Process):
                     self._do(partial(self._propose, effect.members))
                 case core.BeginEpoch():
                     self._begin(effect)
-                case core.StartReplay():
+                case core.ReplayLogIntoDatabase():
                     Replaying(self, effect.position).start()
                 case lead.Fenced():
                     self.after(0.05 * self.world.random.random(), self.leave)

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import decode_header, encoded_write_outcomes
+from raylite.actors.core.chunk import decode_header, encoded_idempotency_records
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import RETRY_DELAY_SECONDS
 
@@ -88,8 +88,8 @@ class Replaying:
             self._primary.around.cores.describe(self._reached, reply.chunks), reply.chunks, strict=True
         ):
             self._file.write(data)
-            self._keys.add_encoded_outcomes(
-                chunk.position.sequence, encoded_write_outcomes(decode_header(data)[0])
+            self._keys.add_encoded_write_results(
+                chunk.position.sequence, encoded_idempotency_records(decode_header(data)[0])
             )
             self._reached = chunk.position
             if self._old_goal is not None and chunk.is_last_in_entry and chunk.position == self._old_goal:

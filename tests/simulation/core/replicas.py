@@ -131,7 +131,7 @@ class Replica(Process):
         """One message of a leader."""
         self._heard_at = self.now()
         effects = (
-            self.log.receive(message) if isinstance(message, m.Append) else self.log.on_diverged(message)
+            self.log.receive(message) if isinstance(message, m.Append) else self.log.on_log_diverged(message)
         )
         for effect in effects:
             match effect:

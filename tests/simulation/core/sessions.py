@@ -17,9 +17,9 @@ from tests.simulation.core.world import Process, World
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, OutcomeUnknown, Unavailable
 from raylite.policies.session import (
+    ALWAYS_PRIMARY_SESSION_STATE,
     FIRST_PRIMARY,
     FIRST_UNCONSTRAINED,
-    PRIMARY_ONLY_STATE,
     SessionState,
     initial_session_state,
 )
@@ -108,7 +108,7 @@ class Session(Process):
             other = self.around.somebody().state.bookmark
             self.start(str(other) if other else FIRST_UNCONSTRAINED)
         elif self.world.chance(0.01):
-            self.count, self.state, self.floor = self.count + 1, PRIMARY_ONLY_STATE, 0
+            self.count, self.state, self.floor = self.count + 1, ALWAYS_PRIMARY_SESSION_STATE, 0
         self.ask()
 
     def ask(self) -> None:

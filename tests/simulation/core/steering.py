@@ -9,7 +9,7 @@ from tests.simulation.core.faults import Plan, Script
 from tests.simulation.core.primaries import Primary
 from tests.simulation.core.system import Moment, System
 
-from raylite.policies.session import FIRST_UNCONSTRAINED, PRIMARY_ONLY_STATE
+from raylite.policies.session import ALWAYS_PRIMARY_SESSION_STATE, FIRST_UNCONSTRAINED
 
 
 def steered(script: Script, seconds: float = 4.0) -> Plan:
@@ -56,7 +56,7 @@ def client(system: System, primary: Primary, *, writes: float) -> None:
     """A client that holds on to this primary, whatever happens."""
     session = system.cores.session(system, f"client-{len(system.sessions)}", 0)
     session.writes, session.stubborn, session.known_primary = writes, True, primary
-    session.state = PRIMARY_ONLY_STATE
+    session.state = ALWAYS_PRIMARY_SESSION_STATE
     system.sessions.append(session)
 
 

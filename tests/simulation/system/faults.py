@@ -12,7 +12,7 @@ from random import Random
 from tests.simulation.system.system import System
 
 from raylite.policies.errors import NotAllowed, Unreachable
-from raylite.policies.hosting import HOST_NAME_PREFIX
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, follower_name
 
 HARMLESS = (
@@ -45,8 +45,8 @@ class Faults:
             "follower killed": lambda: self._kill("follower:"),
             "primary killed": lambda: self._kill("primary:"),
             "guest crashed": self._crash_guest,
-            "host killed": lambda: self._kill(HOST_NAME_PREFIX),
-            "host stopped": lambda: self._pause(HOST_NAME_PREFIX),
+            "host killed": lambda: self._kill(HOST_ACTOR_NAME_PREFIX),
+            "host stopped": lambda: self._pause(HOST_ACTOR_NAME_PREFIX),
             "replica killed": lambda: self._kill("replica:"),
             "registry killed": lambda: self._kill(REGISTRY_ACTOR_NAME),
             "routing killed": lambda: self._kill(ROUTING_ACTOR_NAME),
@@ -173,7 +173,7 @@ class Faults:
     def _lacks_members(self, actor: str) -> bool:
         """Whether it is a follower that does not know yet who the others are."""
         service = self._system.actors[actor].service if actor.startswith("follower:") else None
-        logs = service._log_store._logs.values() if service and service._log_store else ()
+        logs = service._log_store._logs_by_database.values() if service and service._log_store else ()
         return any(one.log_index.members is None and not one.is_database_deleted for one in logs)
 
     def _pause(self, prefix: str = "") -> bool:

@@ -60,7 +60,7 @@ class Simulated(Machine):
     def new_event(self) -> threading.Event:
         return Event(self._loop)
 
-    def new_wakeup_lock(self) -> Any:
+    def new_acquired_lock(self) -> Any:
         return Signal(self._loop)
 
     def new_condition(self) -> threading.Condition:
@@ -88,10 +88,10 @@ class Simulated(Machine):
     def connect_to_unix_socket(self, host: str, port: int) -> None:
         """All processes meet on the simulated network."""
 
-    def set_tcp_timeout(self, connected: Any, seconds: int) -> None:
+    def set_tcp_ack_timeout(self, connected: Any, seconds: int) -> None:
         connected.set_timeout(seconds)
 
-    def release_memory(self) -> None:
+    def release_free_heap_pages(self) -> None:
         """All processes share one real heap."""
 
     def thread_cpu_usage(self, pid: int, name: str) -> tuple[int | None, float]:

@@ -194,7 +194,7 @@ class Transport(asyncio.Transport):
         return self if name == "socket" else default
 
     def set_timeout(self, seconds: float) -> None:
-        """See `Machine.set_tcp_timeout`."""
+        """See `Machine.set_tcp_ack_timeout`."""
         self._patience = seconds
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:

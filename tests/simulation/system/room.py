@@ -43,15 +43,15 @@ Scenario = Callable[[System], Awaitable[Any]]
 
 QUICKER = {
     "FOLLOWER_GONE_SECONDS": 12.0,
-    "MEMBERSHIP_CHECK_SECONDS": 6.0,
-    "MAX_EPOCH_TABLE_ENTRIES": 3,
+    "IDLE_LOG_MEMBERSHIP_CHECK_SECONDS": 6.0,
+    "MAX_KEPT_EPOCH_START_POSITIONS": 3,
     "SEGMENT_BYTES": 64 << 10,
-    "JOURNAL_INDEXED_SEGMENTS": 2,
+    "JOURNAL_SEGMENTS_INDEXED_IN_MEMORY": 2,
     "WAL_CHECKPOINT_BYTES": 32 << 10,
     "COLD_SEGMENT_SECONDS": 2.0,
-    "COMPACTION_DELAY_SECONDS": 10.0,
+    "LOG_COMPACTION_DELAY_SECONDS": 10.0,
     "HIBERNATED_LOG_AUDIT_PAUSE_SECONDS": 10.0,
-    "MIN_AWAKE_SECONDS": 1.0,
+    "MIN_AWAKE_BEFORE_HIBERNATE_SECONDS": 1.0,
     "WAL_PAUSE_BYTES": 96 << 10,
     "DRILL_SECONDS": 40.0,
 }
@@ -114,7 +114,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     if seed % 4 == 0:
         _slow_down_queries(seed)
     if seed % 3 == 0:
-        limits.WORKER_THREAD_BLOCKING_WAIT_SECONDS = SHORT_HANDOFF_SECONDS
+        limits.MAX_LOOP_BLOCK_FOR_THREAD_SECONDS = SHORT_HANDOFF_SECONDS
     if seed % 5 == 2:
         options = {"config": Config(lease_seconds=LONG_LEASE_SECONDS), **options}
     in_process.current_boot_id = lambda: bytes(36)

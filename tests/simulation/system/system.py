@@ -23,24 +23,24 @@ from tests.unit.log_disk import Disk
 from raylite.actors.cold import marker
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
-from raylite.actors.follower.ownership import SEGMENT_SUFFIX
+from raylite.actors.follower.ownership import SEGMENT_FILE_SUFFIX
 from raylite.actors.host.host import Host
 from raylite.actors.platform import machine
 from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.ports.rpc import NOT_RUNNING_REASON, make_actor_proxy, route_calls_through_host
+from raylite.actors.ports.rpc import ACTOR_NOT_RUNNING_REASON, make_actor_proxy, route_calls_through_host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
 from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
-from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
+from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import DatabaseExists, Error, Unreachable
-from raylite.policies.hosting import HOST_NAME_PREFIX
-from raylite.policies.placement.storage_nodes import SCAN_FOLLOWER_NODES_ONLY, JournalScanScope
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
@@ -54,7 +54,7 @@ from raylite.policies.system import (
     replica_name,
 )
 from raylite.policies.system import Node as Named
-from raylite.router.client.admin import open_handle
+from raylite.router.client.admin import open_database_handle
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.runtime import Runtime
 
@@ -85,7 +85,7 @@ class SyncedDisk(Disk):
 
     def damage(self, chance: Random) -> None:
         """Flips a bit of something that was written."""
-        segments = {path: inode for path, inode in self._names.items() if path.suffix == SEGMENT_SUFFIX}
+        segments = {path: inode for path, inode in self._names.items() if path.suffix == SEGMENT_FILE_SUFFIX}
         written = {path: len(inode.cache.rstrip(b"\0")) for path, inode in segments.items()}
         if found := [path for path, size in written.items() if size]:
             path = chance.choice(found)
@@ -165,10 +165,12 @@ class System:
         self.start_routing()
         self.start_registry()
 
-    async def told(self, peers: PeerActorClient, follower: str, message: m.FollowerRequest) -> Payload | None:
+    async def told(
+        self, peers: PeerActorClient, follower: str, message: m.FollowerRequest
+    ) -> WireMessage | None:
         """What a follower answers."""
-        answer: bytes = await peers.call(follower, "ask", encode_payload(message), seconds=60.0)
-        return decode_payload(answer) if answer else None
+        answer: bytes = await peers.call(follower, "ask", encode_wire_message(message), seconds=60.0)
+        return decode_wire_message(answer) if answer else None
 
     def driver(self, name: str, region: str, beside: str = "") -> Driver:
         """A process outside the system's nodes that uses it. beside: a node whose files it sees nevertheless."""
@@ -225,7 +227,7 @@ class System:
         return {
             service.name: (actor, service)
             for name, actor in self.actors.items()
-            if name.startswith(HOST_NAME_PREFIX) and actor.up.is_set()
+            if name.startswith(HOST_ACTOR_NAME_PREFIX) and actor.up.is_set()
             for service in actor.service.guests.running_guests()
         }
 
@@ -378,7 +380,7 @@ class System:
         await asyncio.sleep(2 * self.network.latency())
         actor = self.actors.get(name)
         if actor is None:
-            raise Unreachable(name, NOT_RUNNING_REASON)
+            raise Unreachable(name, ACTOR_NOT_RUNNING_REASON)
         await actor.up.wait()
         process = actor.process
         assert process is not None, "it is up"
@@ -416,10 +418,10 @@ class SimulatedSurroundings:
     def node_address(self) -> str:
         return self._process.node
 
-    async def ensure_spare_worker_process(self, mark: Path) -> None:
+    async def ensure_idle_ray_worker(self, mark: Path) -> None:
         """Processes start fast enough."""
 
-    def start_log_file(self, folder: Path, actor: str) -> None:
+    def start_logging_to_file(self, folder: Path, actor: str) -> None:
         """Nobody reads it."""
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
@@ -474,7 +476,7 @@ class SimulatedCluster:
 
     async def host_names(self):
         await asyncio.sleep(self._system.network.latency())
-        return [name for name in self._system.actors if name.startswith(HOST_NAME_PREFIX)]
+        return [name for name in self._system.actors if name.startswith(HOST_ACTOR_NAME_PREFIX)]
 
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
@@ -538,7 +540,7 @@ class SimulatedCluster:
     async def draining_nodes(self):
         return dict(self._system.drains)
 
-    async def request_drain(self, node, is_requested):
+    async def set_node_drain_requested(self, node, is_requested):
         await asyncio.sleep(self._system.network.latency())
         if is_requested:
             self._system.drains.setdefault(node, False)
@@ -562,7 +564,7 @@ class SimulatedCluster:
         sites: Sequence[FollowerLocation],
         *,
         spare: bool,
-        scope: JournalScanScope = SCAN_FOLLOWER_NODES_ONLY,
+        scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
         """Start extra followers only for those that drain, because a simulated node that is down returns."""
         system = self._system
@@ -604,4 +606,4 @@ class Driver:
 
     async def connect(self, name: str, region: str = "") -> AsyncDatabase:
         """As `raylite.connect_async(name, create=True, region=region)`."""
-        return open_handle(self._runtime, await self.entry(name), region or self.region)
+        return open_database_handle(self._runtime, await self.entry(name), region or self.region)

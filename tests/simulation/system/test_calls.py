@@ -31,7 +31,7 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
-from raylite.policies.features.calls import PYTHON_VERSION, Call, call_label_sql
+from raylite.policies.features.calls import PYTHON_VERSION, Call, placeholder_sql_for_function_call
 from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement, error_from_failure
 from raylite.policies.system import primary_name
 from raylite.router.features.calls.pickling import pickle_request
@@ -60,7 +60,7 @@ async def counter(database):
 def raw_call(database, function, *arguments, **fields):
     code = pickle_request(function, with_own_code=True)
     call = Call(
-        database.asker.database_id, Mode.RUN, (Statement(call_label_sql("f")),), "", 5.0, True,
+        database.asker.database_id, Mode.RUN, (Statement(placeholder_sql_for_function_call("f")),), "", 5.0, True,
         pickled_function=code, function_digest=code,
         pickled_arguments=pickle.dumps(arguments), python_version=PYTHON_VERSION,
     )  # fmt: skip

@@ -69,7 +69,7 @@ def test_uploads_resume_from_a_snapshot_after_a_gap() -> None:
         for number in range(3):
             await insert(database, number)
             await database.span()  # has it uploaded: a segment each
-        await asyncio.sleep(limits.COMPACTION_DELAY_SECONDS + 5)
+        await asyncio.sleep(limits.LOG_COMPACTION_DELAY_SECONDS + 5)
         segments = [one for one in system.bucket.objects if f"{core_of(system).database_id}/log/" in one]
         del system.bucket.objects[sorted(segments)[-2]]
         system.kill(primary_name("shop"))

@@ -56,7 +56,7 @@ def test_cursor_survives_broken_connections_and_reports_a_failover() -> None:
             await asyncio.sleep(system.network.latency())
             system.network.reset(driver.process)
         assert found == EXPECTED
-        await until(lambda: not cursors.has_open_cursors() and not [*cursors.spool_folder.iterdir()], 90)
+        await until(lambda: not cursors.has_open_cursors() and not [*cursors.batch_file_folder.iterdir()], 90)
 
         stream = await database.prepare(ALL).stream()
         assert await anext(stream) == EXPECTED[:2]

@@ -41,13 +41,13 @@ from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.followers.bootstrap import LogBootstrapper, initial_log_base
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper, log_start_after_fork_or_recovery
 from raylite.actors.registry.repair.audit import FollowerLogAudit
 from raylite.actors.replica import database as replica_copy
 from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.writer.checkpointer import Checkpointer
-from raylite.actors.writer.file import PrimaryFile
-from raylite.actors.writer.handoff import ChunkHandoff
+from raylite.actors.writer.file import PrimaryDatabaseFile
+from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.jobs import WriteJob
 from raylite.actors.writer.transactions import TransactionManager
 from raylite.actors.writer.writer import Writer
@@ -75,7 +75,7 @@ def _founded_anew(patch: Patch) -> None:
         if self.log_index.members is not None:
             return []
         if base is not None:
-            return self.restart_after_entry(base)
+            return self.reset_to_start_after_entry(base)
         self.log_index = LogIndex(self.log_index.base_position, members)
         return [StoreInitialMembers(members)]
 
@@ -114,32 +114,32 @@ def _keeps_damaged_copies(patch: Patch) -> None:
 
 def _refuses_own_work(patch: Patch) -> None:
     """A few places are free while clients that were refused wait to ask again."""
-    propose = Primary._log_membership_change  # pyright: ignore[reportPrivateUsage]
+    propose = Primary._append_membership_change_entry  # pyright: ignore[reportPrivateUsage]
 
-    async def refused(self: Primary, writer: Writer, file: PrimaryFile, members: Members) -> None:
+    async def refused(self: Primary, writer: Writer, file: PrimaryDatabaseFile, members: Members) -> None:
         if len(writer._queue) >= limits.WAITING_QUERIES - 16:  # pyright: ignore[reportPrivateUsage]
             raise Overloaded("primary", limits.WAITING_QUERIES)
         await propose(self, writer, file, members)
 
-    patch.setattr(Primary, "_log_membership_change", refused)
+    patch.setattr(Primary, "_append_membership_change_entry", refused)
 
 
 def _dates_by_its_clock(patch: Patch) -> None:
     def time_us(_: Primary) -> int:
         return wall_us()
 
-    patch.setattr(Primary, "_time_us", time_us)
+    patch.setattr(Primary, "_log_timestamp_us", time_us)
 
 
 def _drops_sqlites_locks(patch: Patch) -> None:
     """Closing any descriptor of a file ends all locks that the process has on it."""
-    snapshot = PrimaryFile.snapshot
+    snapshot = PrimaryDatabaseFile.snapshot
 
-    def opened_and_closed(self: PrimaryFile) -> Any:
+    def opened_and_closed(self: PrimaryDatabaseFile) -> Any:
         os.close(os.open(self._file_generation.database_path, os.O_RDONLY))  # pyright: ignore[reportPrivateUsage]
         return snapshot(self)
 
-    patch.setattr(PrimaryFile, "snapshot", opened_and_closed)
+    patch.setattr(PrimaryDatabaseFile, "snapshot", opened_and_closed)
 
 
 def _opens_the_file_once_more() -> None:
@@ -160,7 +160,7 @@ def _holds_snapshots_for_long(patch: Patch) -> None:
         return await verify(self, snapshot, goal)
 
     patch.setattr(ArchiveManager, "compare_snapshot_with_archive", flushed_first)
-    patch.setattr(PrimaryFile, "wal_limit_bytes", property(lambda _: limits.WAL_PAUSE_BYTES))
+    patch.setattr(PrimaryDatabaseFile, "wal_limit_bytes", property(lambda _: limits.WAL_PAUSE_BYTES))
 
 
 def _needs_cold_storage(patch: Patch) -> None:
@@ -169,7 +169,7 @@ def _needs_cold_storage(patch: Patch) -> None:
 
 def _waits_for_all_followers(patch: Patch) -> None:
     async def found(self: LogBootstrapper, entry: Any) -> None:
-        base = initial_log_base(entry, entry.members)
+        base = log_start_after_fork_or_recovery(entry, entry.members)
         for one in entry.members.current:
             message = m.Bootstrap(entry.database_id, one.incarnation, entry.members, base)
             await self._bootstrap_member(one, message)  # pyright: ignore[reportPrivateUsage]
@@ -178,7 +178,7 @@ def _waits_for_all_followers(patch: Patch) -> None:
 
 
 def _goes_on_after_a_lost_commit(patch: Patch) -> None:
-    patch.setattr(PrimaryFile, "has_unlogged_commit", False)
+    patch.setattr(PrimaryDatabaseFile, "has_commit_missing_from_log", False)
 
 
 def _lets_others_in(patch: Patch) -> None:
@@ -199,25 +199,25 @@ def _keeps_what_was_left(patch: Patch) -> None:
 
 
 def _forgets_commits(patch: Patch) -> None:
-    notes = PrimaryFile._encode_query_outcomes  # pyright: ignore[reportPrivateUsage]
+    notes = PrimaryDatabaseFile._encode_query_outcomes  # pyright: ignore[reportPrivateUsage]
 
-    def noted(self: PrimaryFile, executions: Any) -> bytes:
+    def noted(self: PrimaryDatabaseFile, executions: Any) -> bytes:
         if any(query.mode is Mode.COMMIT for query in self._running_queries):  # pyright: ignore[reportPrivateUsage]
             return b""
         return notes(self, executions)
 
-    patch.setattr(PrimaryFile, "_encode_query_outcomes", noted)
+    patch.setattr(PrimaryDatabaseFile, "_encode_query_outcomes", noted)
 
 
 def _replicates_stuck_writes(patch: Patch) -> None:
-    patch.setattr(ChunkHandoff, "close", _nothing)
+    patch.setattr(LogChunkHandoffQueue, "close", _nothing)
 
 
 def _does_not_cancel_lost_writes(patch: Patch) -> None:
-    def settle(self: PrimaryFile, _query: Any) -> Any:
-        return self.build_skipped_query_result()
+    def settle(self: PrimaryDatabaseFile, _query: Any) -> Any:
+        return self.build_unexecuted_query_result()
 
-    patch.setattr(PrimaryFile, "resolve_in_doubt_write", settle)
+    patch.setattr(PrimaryDatabaseFile, "resolve_in_doubt_write", settle)
 
 
 def _never_pauses_writes(patch: Patch) -> None:

@@ -14,7 +14,7 @@ from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.cold import prefetch
 from raylite.actors.platform.machine import boottime
-from raylite.actors.registry.repair.audit import followers_of
+from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
 from raylite.policies.status import PRIMARY_BLOCKED_STATE, DrainStatus
@@ -45,7 +45,7 @@ async def populated(system, driver, **placements):
 
 
 async def members(driver, name):
-    return followers_of((await ask(driver, "lookup", name)).members)
+    return member_follower_names((await ask(driver, "lookup", name)).members)
 
 
 async def hibernate(system, driver, name):
@@ -123,7 +123,7 @@ def test_drain_under_load_empties_the_node_and_no_write_fails():
                 False,
             )
             assert (await ask(driver, "lookup", "idle")).is_hibernating
-            assert FOLLOWER not in followers_of(system.members), "a new registry would look for it"
+            assert FOLLOWER not in member_follower_names(system.members), "a new registry would look for it"
             assert {"replica:own:enam", "replica:guest:enam"} <= {*system.actors, *system.guests}
             system.power_off(NODE)
             await until(lambda: not system.drains)
@@ -145,7 +145,7 @@ def test_notice_uploads_at_once_and_followers_are_replaced_after_the_node_has_en
         system.drains[NODE] = True
         await until(
             lambda: primary.archive_manager.upload_state().archived_bookmark == written,
-            2 * limits.DRAIN_CHECK_SECONDS,
+            2 * limits.NODE_DRAIN_POLL_INTERVAL_SECONDS,
         )
         system.power_off(NODE)
         await until(lambda: not system.drains, 20.0)
@@ -163,7 +163,7 @@ def test_drain_on_a_notice_survives_crashes_of_the_registry():
             for moment in (
                 lambda: first.is_fenced,
                 lambda: "host:enam:0" not in system.actors,
-                lambda: FOLLOWER not in followers_of(system.members),
+                lambda: FOLLOWER not in member_follower_names(system.members),
             ):
                 await until(moment)
                 system.kill(REGISTRY_ACTOR_NAME)
@@ -238,7 +238,7 @@ def test_primary_serves_until_its_next_node_has_the_database():
         assert len(downloads) == 2
         assert all(downloads)
         assert not any(
-            system.service(f"primary:{name}")._file_generation.is_newly_created_file
+            system.service(f"primary:{name}")._database_file_generation.is_newly_created_file
             for name in ("own", "guest")
         )
         assert max(durations) < 3.0

@@ -33,7 +33,9 @@ def test_replica_serves_the_feed_and_accepts_a_cursor_that_it_has_not_reached():
         change, _ = await asyncio.gather(anext(changes), insert(database, 1))
         assert (change.new["n"], changes.served_by) == (1, REPLICA)
 
-        LogSubscription._apply_effects = lambda self, effects: None  # from now on the replica applies nothing
+        LogSubscription._apply_replication_effects = lambda self, effects: (
+            None
+        )  # from now on the replica applies nothing
         await insert(database, 2)
         cursor = (await database.change_feed()).cursor
         await insert(database, 3)

@@ -178,7 +178,7 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
             await until(lambda: primary_name("shop") not in system.actors)
         if "deleted" in meanwhile:
             await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
-            await asyncio.sleep(2 * limits.RESEND_LOG_DROP_DELAY_SECONDS)
+            await asyncio.sleep(2 * limits.DROP_LOG_REQUEST_RESEND_SECONDS)
         system.power_on(node)
         await system.actors[away].up.wait()
         await until(lambda: system.actors[away].service._log_store)
@@ -229,7 +229,7 @@ def test_follower_memory_is_bounded_without_trimming() -> None:
                 system.lose_disk(system.actors[follower].node.name)
                 await insert(database, number)
                 await asyncio.sleep(60)
-            held = [logs(follower)._logs[name] for follower in followers]  # pyright: ignore[reportPrivateUsage]
+            held = [logs(follower)._logs_by_database[name] for follower in followers]  # pyright: ignore[reportPrivateUsage]
             assert {(one.base_position.sequence, one.log_index.last_entry_position) for one in held} == {
                 (0, held[-1].log_index.last_entry_position)
             }
@@ -289,12 +289,12 @@ def test_hung_cold_storage_blocks_one_thread_per_follower(monkeypatch: pytest.Mo
 
         async def use() -> None:
             databases = [await prepared(driver, name) for name in ("shop", "stock", "staff")]
-            await asyncio.sleep(2 * limits.COMPACTION_DELAY_SECONDS)
+            await asyncio.sleep(2 * limits.LOG_COMPACTION_DELAY_SECONDS)
             monkeypatch.setattr("raylite.actors.follower.follower.open_archive", hangs)
             for number in range(10):
                 for database in databases:
                     await insert(database, number)
-                await asyncio.sleep(limits.COMPACTION_DELAY_SECONDS)
+                await asyncio.sleep(limits.LOG_COMPACTION_DELAY_SECONDS)
             assert sorted(looks) == sorted(set(looks))
             assert len(looks) >= 5
 

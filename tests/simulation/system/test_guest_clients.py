@@ -14,16 +14,16 @@ SHARED = Config(placement="shared")
 
 def lose_next_response(driver):
     """Let the next query that is sent as a Ray call run, and then fail its call."""
-    call = driver.peers.call_actor_process
+    call = driver.peers.call_top_level_actor
 
     async def lossy(actor, method, *arguments, **options):
         result = await call(actor, method, *arguments, **options)
         if method == "call_guest" and arguments[1] == "ask":
-            driver.peers.call_actor_process = call
+            driver.peers.call_top_level_actor = call
             raise Unreachable(actor, "the actor is not running or cannot be reached")
         return result
 
-    driver.peers.call_actor_process = lossy
+    driver.peers.call_top_level_actor = lossy
 
 
 def test_ray_calls_reach_a_guest_and_apply_each_write_once():
@@ -40,6 +40,8 @@ def test_ray_calls_reach_a_guest_and_apply_each_write_once():
             await insert(transaction, 3)
             lose_next_response(driver)
         assert await rows(database) == [0, 1, 2, 3]
-        assert not len(driver._runtime.transport_for_region("enam")._connection_pool._channels)
+        assert not len(
+            driver._runtime.transport_for_region("enam")._connection_pool._multiplexed_channel_cache
+        )
 
     used(use, config=SHARED)

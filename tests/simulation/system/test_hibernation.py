@@ -45,7 +45,7 @@ def test_repair_wakes_few_databases_at_a_time() -> None:
 
     async def scenario(system: System) -> None:
         driver = system.driver("client", "enam")
-        limits.MAX_WAKES_FOR_REPAIR_PER_NODE = 1
+        limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE = 1
         names = [f"shop{number}" for number in range(3 * len(system.nodes))]
 
         def awake() -> int:

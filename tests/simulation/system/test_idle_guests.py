@@ -20,7 +20,7 @@ from raylite.actors.host.host import Host
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.primary import primary as primary_module
 from raylite.actors.replica.replica import Replica
-from raylite.actors.stream.codec import decode_payload, encode_payload
+from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.hosting import HostAssignments
@@ -90,15 +90,15 @@ class World:
         )
 
     async def call(self, host: str, method: str, *arguments: object) -> Any:
-        return await self.peers.call_actor_process(host, method, *arguments, seconds=60.0)
+        return await self.peers.call_top_level_actor(host, method, *arguments, seconds=60.0)
 
     async def ask(self, name: str, sql: str, host: str = HOST) -> Any:
         is_read = sql.startswith("SELECT")
         query = Query(
             self.configs[name].database_id, Mode.RUN, (Statement(sql),), "", 9.0, expect_read=is_read
         )
-        return decode_payload(
-            await self.call(host, "call_guest", f"primary:{name}", "ask", encode_payload(query))
+        return decode_wire_message(
+            await self.call(host, "call_guest", f"primary:{name}", "ask", encode_wire_message(query))
         )
 
     async def rows(self, name: str, sql: str = "SELECT n FROM t", host: str = HOST) -> Any:
@@ -107,11 +107,11 @@ class World:
         return answer
 
     def primary(self, name: str) -> Any:
-        return self.system.actors[HOST].service.find_guest(f"primary:{name}")
+        return self.system.actors[HOST].service.find_hosted_actor(f"primary:{name}")
 
     def log(self, number: int, name: str) -> Any:
         logs = self.system.actors[follower_name(number)].service._log_store
-        return logs._logs.get(self.configs[name].database_id) if logs else None
+        return logs._logs_by_database.get(self.configs[name].database_id) if logs else None
 
     async def rest(self, seconds: float = 6.0) -> None:
         await asyncio.sleep(seconds)
@@ -214,7 +214,10 @@ def test_follower_that_lost_its_disk_rejoins_an_idle_primary() -> None:
         world.system.lose_disk("node-4")
         core = world.primary("shop").replicator.core
         await until(
-            lambda: core.members != world.configs["shop"].members and not core.leader.is_repairing_follower
+            lambda: (
+                core.members != world.configs["shop"].members
+                and not core.leader.is_rejoining_or_replacing_follower
+            )
         )
         assert world.log(4, "shop").incarnation == core.members.current[4].incarnation
 
@@ -245,7 +248,7 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
         await world.rest(5.0)
         position = world.primary("shop").position
         assert await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 1.0, True)
-        directory = world.primary("shop")._directory
+        directory = world.primary("shop")._database_directory
         assert directory.read_file_metadata().applied_position == position
         await world.close("shop")
         await world.rest(3.0)
@@ -281,7 +284,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
             lookups.append(actor)
             if world.primary("shop") is None:
                 raise Unreachable(actor, "it is closed")
-            return await surroundings.call_actor_process(HOST, "call_guest", actor, "endpoint")
+            return await surroundings.call_top_level_actor(HOST, "call_guest", actor, "endpoint")
 
         async def report_primary_missing(_: PeerActorClient, database: str) -> None:
             missed.append(database)
@@ -290,7 +293,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         guest, own = (ReplicaConfig(database_id, "shop", one, f"replica-{one}") for one in ("enam", "weur"))
         await world.call(OTHER, "assign", HostAssignments(50, (guest,)))
         await world.call(OTHER, "call_guest", "replica:shop:enam", "up")
-        replica = system.actors[OTHER].service.find_guest("replica:shop:enam")
+        replica = system.actors[OTHER].service.find_hosted_actor("replica:shop:enam")
         assert replica._replica_database.is_open
         node = system.nodes["node-1"]
         system.begin(
@@ -309,13 +312,13 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         await asyncio.sleep(4)
         assert len(lookups) <= 3
         assert not missed
-        read = encode_payload(Query(database_id, Mode.RUN, (Statement("SELECT n FROM t"),), "", 9.0))
+        read = encode_wire_message(Query(database_id, Mode.RUN, (Statement("SELECT n FROM t"),), "", 9.0))
         assert isinstance(
-            decode_payload(await world.call(OTHER, "call_guest", replica.name, "ask", read)), Answer
+            decode_wire_message(await world.call(OTHER, "call_guest", replica.name, "ask", read)), Answer
         )
         replica.fence()
         assert isinstance(
-            decode_payload(await world.call(OTHER, "call_guest", replica.name, "ask", read)), Failure
+            decode_wire_message(await world.call(OTHER, "call_guest", replica.name, "ask", read)), Failure
         )
         await asyncio.gather(*(world.call(OTHER, "call_guest", replica.name, "stop") for _ in range(3)))
 
@@ -371,7 +374,7 @@ def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -
         async def locate(surroundings: PeerActorClient, actor: str) -> Any:
             if actor != "primary:shop":
                 return await endpoint(surroundings, actor)
-            return await surroundings.call_actor_process(hosts[-1], "call_guest", actor, "endpoint")
+            return await surroundings.call_top_level_actor(hosts[-1], "call_guest", actor, "endpoint")
 
         PeerActorClient.endpoint = locate
         config = ReplicaConfig(world.configs["shop"].database_id, "shop", "weur", "replica-weur")

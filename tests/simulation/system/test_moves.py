@@ -59,7 +59,7 @@ async def export(database, number, folder):
 async def move(system, driver):
     """Promote or demote the database, and return when the old primary has stopped."""
     old = system.service(PRIMARY)
-    await ask(driver, "set_placement", "shop", "dedicated" if old.is_guest else "shared")
+    await ask(driver, "set_placement", "shop", "dedicated" if old.runs_in_host_actor else "shared")
     await until(lambda: system.service(PRIMARY) not in (None, old))
 
 

@@ -10,7 +10,7 @@ from tests.simulation.system.helpers import give_up, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.host import load
-from raylite.actors.host.host import GUEST_BUFFER_BUDGET_BYTES
+from raylite.actors.host.host import TOTAL_GUEST_BUFFER_BUDGET_BYTES
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import overview
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
@@ -20,11 +20,11 @@ from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.repair import audit
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.hosting import HOST_NAME_PREFIX
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement import promotion
 from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
@@ -33,7 +33,7 @@ SHARED = Config(placement="shared")
 
 
 def hosts(system):
-    return sorted(name for name in system.actors if name.startswith(HOST_NAME_PREFIX))
+    return sorted(name for name in system.actors if name.startswith(HOST_ACTOR_NAME_PREFIX))
 
 
 def guests(system):
@@ -201,7 +201,7 @@ def test_stuck_guest_is_pinned_and_its_neighbours_leave_before_the_host_is_repla
         stuck, neighbour = await created(driver, "stuck"), await created(driver, "neighbour")
         await insert(stuck, 1)
         actor = system.actors["host:enam:0"]
-        actor.service.guests.stuck_guest_names["primary:stuck"] = None
+        actor.service.guests.guest_names_stuck_stopping["primary:stuck"] = None
         await until(lambda: system.actors.get("host:enam:0") is not actor)
         assert await ask(driver, "locate", "primary:neighbour") == "host:enam:1"
         assert (await ask(driver, "lookup", "stuck")).placement == "dedicated"
@@ -298,7 +298,7 @@ def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, 
 def test_database_that_stays_busy_displaces_an_idle_one():
     async def use(system, driver):
         one_slot()
-        promotion.BUSY_QUERIES_PER_SECOND, promotion.BUSY_SECONDS_BEFORE_PROMOTION = 1.0, 5.0
+        promotion.BUSY_THRESHOLD_QUERIES_PER_SECOND, promotion.BUSY_SECONDS_BEFORE_PROMOTION = 1.0, 5.0
         idle, busy = await created(driver, "idle"), await created(driver, "busy")
         async with writing(system, busy, 0.3):
             await asyncio.sleep(4)
@@ -335,11 +335,11 @@ def test_overview_of_a_large_system_relies_on_the_audit():
         found = await ask(driver, "overview")
         assert (found.hibernating_database_count, found.tolerated_node_losses) == (5, 2)
         registry = system.actors[REGISTRY_ACTOR_NAME].service
-        registry._follower_audit._repair_database = lambda entry, gone: asyncio.sleep(0)
+        registry._follower_log_audit._repair_database = lambda entry, gone: asyncio.sleep(0)
         last = entries[-1]
         give_up(system, last.members.current[0].follower, last.database_id)
         for _ in range(3):
-            await registry._follower_audit.audit_next_page()
+            await registry._follower_log_audit.audit_next_page()
         assert (await ask(driver, "overview")).tolerated_node_losses == 1
 
         census, may_count = audit.FollowerLogAudit.scan_all_databases, asyncio.Event()
@@ -377,7 +377,7 @@ def test_hung_host_does_not_delay_other_databases():
 
 def test_database_wakes_on_the_node_that_has_its_file():
     async def use(system, driver):
-        host_placement.GUESTS_BEFORE_NEW_HOST = 1
+        host_placement.GUESTS_PER_HOST_BEFORE_SCALE_OUT = 1
         await created(driver, "a")
         await created(driver, "b")
         await until(lambda: len(hosts(system)) == 2)
@@ -385,7 +385,7 @@ def test_database_wakes_on_the_node_that_has_its_file():
         await created(driver, "c")
         assert await ask(driver, "locate", "primary:c") == "host:enam:1"
         await until(lambda: not guests(system))
-        assert (await ask(driver, "wake", "c")).primary_host == "host:enam:1"
+        assert (await ask(driver, "wake", "c")).primary_host_actor == "host:enam:1"
 
     used(use, config=Config(placement="shared", hosts_per_node=1), rest_seconds=5.0)
 
@@ -430,13 +430,14 @@ def test_followers_trim_the_log_of_an_evicted_database():
         entry = await ask(driver, "lookup", "a")
         await asyncio.sleep(15)  # the idle primary has sent nothing for a while
         logs = [
-            system.service(one.follower)._log_store._logs[entry.database_id] for one in entry.members.current
+            system.service(one.follower)._log_store._logs_by_database[entry.database_id]
+            for one in entry.members.current
         ]
-        assert all(log.stored_log.oldest_segment is not None for log in logs)
+        assert all(log.stored_log.oldest_journal_segment_number is not None for log in logs)
         hibernation.guest_count_to_evict = lambda guests, capacity: 1
         await until(lambda: not guests(system))
         await asyncio.sleep(1)
-        assert all(log.stored_log.oldest_segment is None for log in logs)
+        assert all(log.stored_log.oldest_journal_segment_number is None for log in logs)
 
     used(use, config=SHARED)
 
@@ -448,7 +449,7 @@ def test_host_over_its_buffer_budget_evicts_idle_guests():
         await created(driver, "c")
         service = system.service("host:enam:0")
         assert (await service.report(0.0)).capacity > 3
-        Primary.memory_bytes = GUEST_BUFFER_BUDGET_BYTES // 3 + 1
+        Primary.memory_bytes = TOTAL_GUEST_BUFFER_BUDGET_BYTES // 3 + 1
         assert (await service.report(0.0)).capacity == 2
         await until(lambda: "primary:a" not in guests(system), 10)
         await asyncio.sleep(3)
@@ -462,7 +463,7 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
     async def use(system, driver):
         await created(driver, "a")
         guest, steps = guests(system)["primary:a"], []
-        close, release = PrimaryFile.close, DatabaseDirectory.unlock
+        close, release = PrimaryDatabaseFile.close, DatabaseDirectory.unlock
 
         def closing(self):
             close(self)
@@ -472,7 +473,7 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
             steps.append(("unlocked", guest.is_fenced))
             release(self)
 
-        PrimaryFile.close, DatabaseDirectory.unlock = closing, releasing
+        PrimaryDatabaseFile.close, DatabaseDirectory.unlock = closing, releasing
         guest.environment.request_exit()
         assert guest.is_fenced
         await until(lambda: len(steps) >= 2)
@@ -484,7 +485,7 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
 def test_host_releases_memory_only_after_a_guest_has_closed():
     async def use(system, driver):
         releases = []
-        system.machine.release_memory = lambda: releases.append(system.loop.now)
+        system.machine.release_free_heap_pages = lambda: releases.append(system.loop.now)
         await created(driver, "a")
         await asyncio.sleep(30)
         assert not releases

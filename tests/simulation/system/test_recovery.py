@@ -144,7 +144,7 @@ def test_gap_in_cold_storage_is_reported() -> None:
             await uploaded(database, range(5))
         call = partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0)
         await call("delete", "deleted")
-        await asyncio.sleep(2 * limits.COMPACTION_DELAY_SECONDS + 5)  # else followers have it, too
+        await asyncio.sleep(2 * limits.LOG_COMPACTION_DELAY_SECONDS + 5)  # else followers have it, too
         await uploaded(databases["lost"], [5])
         missing: dict[str, Any] = {}
         for one in ids.values():
@@ -178,7 +178,7 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
             core_of(system).database_id,
         )
         entry: DatabaseEntry = await driver.peers.call(REGISTRY_ACTOR_NAME, "lookup", "shop")
-        aside = registry._open_archive_with_rescued_entries(own)
+        aside = registry._open_recovery_staging_archive(own)
         held = aside.inspect()
         stale = LogEntryWriter(
             1,
@@ -187,7 +187,7 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
             lambda: held.newest_restore_point.time_us,
         )
         aside.upload_segment(
-            held.newest_restore_point.bookmark, [stale.create_empty_entry().data_source]
+            held.newest_restore_point.bookmark, [stale.create_empty_entry().encoded_bytes_or_wal_chunk]
         )  # to nobody but one follower, long ago
         system.bucket.error = Unreachable("the bucket", "it is away")
         await insert_many(database, range(1, 4))

@@ -130,7 +130,7 @@ def test_undelete_restores_every_setting() -> None:
         await call("create", "shop", "weur", "", "disabled", "", None, "", "dedicated")
         await (await driver.connect("shop")).exec("CREATE TABLE t (n)")
         await call("delete", "shop")
-        assert (await call("undelete", "shop")).primary_host == ""
+        assert (await call("undelete", "shop")).primary_host_actor == ""
         run = system.actors[REGISTRY_ACTOR_NAME].service._catalogue.run
         columns = [name for (name,) in await run("SELECT name FROM pragma_table_info('databases')")]
         (row,) = await run("SELECT * FROM databases")
@@ -150,7 +150,7 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         databases, call = (
-            system.actors[REGISTRY_ACTOR_NAME].service._databases,
+            system.actors[REGISTRY_ACTOR_NAME].service._database_entry_store,
             partial(driver.peers.call, REGISTRY_ACTOR_NAME),
         )
         settled = asyncio.Event()
@@ -158,7 +158,7 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
         delete = partial(call, "delete", "shop", seconds=180.0)
         deleting = None if rest_seconds else asyncio.create_task(delete())
         await settled.wait()
-        async with databases.lock_name("shop"):
+        async with databases.lock_database_name("shop"):
             system.kill(primary_name("shop"))  # as it would do by itself
             await asyncio.sleep(limits.RESTART_AFTER_QUIESCE_SECONDS + 2)
             await insert_many(database, range(20))

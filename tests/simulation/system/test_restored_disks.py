@@ -84,7 +84,7 @@ class Shop:
     async def log_of(self, follower):
         """Return the follower's last entry, and the entry behind which its log begins."""
         held = await self.system.told(self.driver.peers, follower, m.InspectLog(self.id))
-        log = self.system.actors[follower].service._log_store._logs[self.id]
+        log = self.system.actors[follower].service._log_store._logs_by_database[self.id]
         return held.tail, log.base_position
 
     async def resolve(self, name="shop", *, take=False):
@@ -208,7 +208,7 @@ def test_lost_writes_are_reported_and_kept_until_the_operator_saves_them(writes,
         shop.stop(late)
         await asyncio.sleep(8)  # time to replace silent followers
         shop.start(late)
-        await asyncio.sleep(limits.COMPACTION_DELAY_SECONDS + 2)
+        await asyncio.sleep(limits.LOG_COMPACTION_DELAY_SECONDS + 2)
         assert (await shop.problems()).count("data loss") == 2
         assert await shop.driver.peers.call(PRIMARY, "quiesce", shop.id, 1.0, True) is None
         assert [await shop.log_of(one) for one in late] == logs
@@ -240,7 +240,7 @@ def test_replaced_follower_keeps_and_reports_lost_writes():
         await shop.driver.peers.call(PRIMARY, "replace_follower", former, seconds=60)
         await shop.db.span()
         shop.start([former])
-        await asyncio.sleep(2 * limits.MEMBERSHIP_CHECK_SECONDS)
+        await asyncio.sleep(2 * limits.IDLE_LOG_MEMBERSHIP_CHECK_SECONDS)
         assert "data loss" in await shop.problems(former)
         # The simulated survey finds only running followers, so the registry learns of this one at its next survey.
         await asyncio.sleep(limits.EXTRA_FOLLOWER_START_DELAY_SECONDS)
@@ -264,10 +264,10 @@ def test_follower_with_writes_that_a_recovery_gave_up_can_rejoin():
         await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "recover", "shop", [gone], seconds=60)
         assert await rows(shop.db) == [1]
         shop.start([gone])
-        await asyncio.sleep(3 * limits.COMPACTION_DELAY_SECONDS)
+        await asyncio.sleep(3 * limits.LOG_COMPACTION_DELAY_SECONDS)
         assert await shop.driver.peers.call(PRIMARY, "replace_follower", damaged[0], seconds=60) == gone
 
-    simulate(case, COMPACTION_DELAY_SECONDS=3.0, MEMBERSHIP_CHECK_SECONDS=600.0)
+    simulate(case, LOG_COMPACTION_DELAY_SECONDS=3.0, IDLE_LOG_MEMBERSHIP_CHECK_SECONDS=600.0)
 
 
 def test_clone_leaves_the_cold_storage_of_the_original_alone():
@@ -281,14 +281,14 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
 
         sweep, swept = RetentionPass.delete_expired_history, []
         RetentionPass.delete_expired_history = lambda self: swept.append(self) or sweep(self)
-        removal.update_retention_reference_time = lambda store, now: now
+        removal.advance_lagging_retention_clock = lambda store, now: now
         for disks in (clone, {}):  # at its second start, the clone has the same epochs and a longer log
             shop.restart(disks)
             await insert_many(shop.db, range(100, 103))
             await until(lambda: shop.system.actors[PRIMARY].service.archive_manager._uploader)
             shop.system.actors[
                 PRIMARY
-            ].service.archive_manager._uploader.missing_log_entries_event.set()  # asks for a snapshot
+            ].service.archive_manager._uploader.source_log_gap_event.set()  # asks for a snapshot
             await asyncio.sleep(12)
             assert "is not in this database's history" in await shop.problems()
             assert "conflicting history of the catalogue" in await shop.problems(REGISTRY_ACTOR_NAME)
@@ -305,7 +305,7 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
 
 def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploaded_first():
     async def case(shop):
-        await asyncio.sleep(2 * limits.COMPACTION_DELAY_SECONDS)  # copies now need cold storage
+        await asyncio.sleep(2 * limits.LOG_COMPACTION_DELAY_SECONDS)  # copies now need cold storage
         original = shop.snapshot(shop.nodes)
         for number in (100, 101, 102):
             shop.restart({})
@@ -328,7 +328,7 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
         assert not await shop.problems()
         assert shop.objects() > objects
 
-    simulate(case, COMPACTION_DELAY_SECONDS=3.0)
+    simulate(case, LOG_COMPACTION_DELAY_SECONDS=3.0)
 
 
 @pytest.mark.parametrize("after_a_gap", [False, True])
@@ -342,7 +342,7 @@ def test_running_primary_notices_a_foreign_segment_before_its_next_upload(after_
                 .position
             )
         entry = LogEntryWriter(end.epoch + 1, end, 0, shop.system.machine.wall_us).create_empty_entry()
-        Archive(shop.system.bucket, shop.id).upload_segment(end, [entry.data_source])
+        Archive(shop.system.bucket, shop.id).upload_segment(end, [entry.encoded_bytes_or_wal_chunk])
         await insert(shop.db, 2)
         with pytest.raises(Unreachable, match="is not in this database's history"):
             await shop.driver.peers.call(PRIMARY, "flush")
@@ -358,7 +358,7 @@ def test_replica_drops_foreign_entries_that_it_loaded_without_a_primary():
             await insert(shop.db, number)
         await shop.db.span()
         shop.restart(original, without=shop.nodes)
-        await asyncio.sleep(limits.COLD_ENTRY_VALIDATION_TIMEOUT_SECONDS + 3)
+        await asyncio.sleep(limits.ARCHIVED_LOG_VALIDATION_WAIT_SECONDS + 3)
         shop.start(shop.nodes)
         await asyncio.sleep(15)
         assert await shop.replica_rows() == [1]

@@ -21,7 +21,7 @@ from tests.simulation.system.loop import running
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -133,13 +133,13 @@ def test_wal_of_busy_database_is_bounded(stuck: bool) -> None:
             limits.WAL_PAUSE_BYTES, limits.WAL_CHECKPOINT_BYTES = 96 << 10, 32 << 10
             database = await prepared(driver, "shop")
             await insert(database, 0)
-            checkpoint, wals = PrimaryFile.checkpoint, set[Path]()
+            checkpoint, wals = PrimaryDatabaseFile.checkpoint, set[Path]()
 
-            def tried(self: PrimaryFile, committed: Bookmark) -> int:
+            def tried(self: PrimaryDatabaseFile, committed: Bookmark) -> int:
                 wals.add(Path(f"{self.database_path}-wal"))
                 return size_of(wals) if stuck else checkpoint(self, committed)
 
-            PrimaryFile.checkpoint = tried  # type: ignore[method-assign]
+            PrimaryDatabaseFile.checkpoint = tried  # type: ignore[method-assign]
             writing = asyncio.gather(
                 *(insert_many(database, range(one, 330, 30)) for one in range(1, 21)),
                 distant.start(write_from_afar()),
@@ -147,7 +147,7 @@ def test_wal_of_busy_database_is_bounded(stuck: bool) -> None:
             await asyncio.wait([writing], timeout=5)
             assert writing.done() is not stuck
             assert (96 << 10 if stuck else 32 << 10) <= size_of(wals) < (160 << 10 if stuck else 80 << 10)
-            PrimaryFile.checkpoint = checkpoint  # type: ignore[method-assign]
+            PrimaryDatabaseFile.checkpoint = checkpoint  # type: ignore[method-assign]
             await writing
             assert len(await rows(database)) == 330
 
@@ -171,16 +171,20 @@ def test_failed_checkpoint_is_retried_without_writes() -> None:
 
     async def use(system: System, driver: Driver) -> None:
         limits.WAL_CHECKPOINT_BYTES = 64 << 10
-        database, checkpoint, sizes = await prepared(driver, "shop"), PrimaryFile.checkpoint, list[int]()
+        database, checkpoint, sizes = (
+            await prepared(driver, "shop"),
+            PrimaryDatabaseFile.checkpoint,
+            list[int](),
+        )
 
-        def tried(self: PrimaryFile, committed: Bookmark) -> int:
+        def tried(self: PrimaryDatabaseFile, committed: Bookmark) -> int:
             if not sizes:
                 sizes.append(-1)
                 raise StorageFull(str(self.database_path), "once")
             sizes.append(checkpoint(self, committed))
             return sizes[-1]
 
-        PrimaryFile.checkpoint = tried  # type: ignore[method-assign]
+        PrimaryDatabaseFile.checkpoint = tried  # type: ignore[method-assign]
         for number in range(40):
             await insert(database, number)
             if sizes:

@@ -145,8 +145,8 @@ def test_commit_during_a_run_is_not_missed():
         consumer = Consumer(session.prepare(ALL))
         await consumer.reaches([])
         source = system.service(REPLICA)._replica_database
-        position = source.wait_for_position_seen_by_reads
-        source.wait_for_position_seen_by_reads = lambda deadline: (
+        position = source.wait_for_max_visible_position
+        source.wait_for_max_visible_position = lambda deadline: (
             machine.current_machine.sleep(0.5) or position(deadline)
         )
         await insert(db, 1)
@@ -163,7 +163,7 @@ def test_commit_during_a_run_is_not_missed():
 def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
     async def use(system, driver):
         db = await prepared(driver, "shop")
-        sql, respond, sent = "SELECT n FROM t WHERE n < ?", LongPollServer._respond, []
+        sql, respond, sent = "SELECT n FROM t WHERE n < ?", LongPollServer._respond_to_poll, []
         consumers = [Consumer(db.prepare(sql).bind(10)) for _ in range(20)]
         typed = [Consumer(db.prepare("SELECT typeof(?) FROM t LIMIT 1").bind(one)) for one in (1, 1.0)]
         await until(lambda: len(system.service(PRIMARY).live_query_server or ()) == 22)
@@ -179,7 +179,7 @@ def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
             sent.append(answer.results)
             respond(self, group, waiter, answer)
 
-        LongPollServer._respond = record
+        LongPollServer._respond_to_poll = record
         await insert(db, 99)
         await asyncio.sleep(7)
         assert len(starts) == 2
@@ -289,7 +289,7 @@ def test_waiters_are_bounded_and_leave_ordinary_queries_alone():
         for one in consumers:
             one.task.cancel()
         await asyncio.sleep(limits.LIVE_QUERY_LONG_POLL_SECONDS + 1)
-        await until(lambda: not primary.live_query_server._polls_by_query, 150)
+        await until(lambda: not primary.live_query_server._poll_groups_by_query, 150)
         assert (
             primary.process_context.live_query_cpu_budget.waiting_poll_count,
             primary.process_context.live_query_cpu_budget.paused_query_heap,

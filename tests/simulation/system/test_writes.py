@@ -23,9 +23,9 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.platform import machine
 from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.sqlite.execution import GroupRolledBack
+from raylite.actors.sqlite.execution import GroupCommitRolledBack
 from raylite.actors.sqlite.trace import QueryTracer
-from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -113,19 +113,19 @@ def test_slow_write_leaves_its_group_and_the_others_regroup() -> None:
         database = await prepared(driver, "shop")
         await insert(database, 0)
         slow_sql, repeat, groups = "INSERT INTO t VALUES (5)", QueryTracer.run_cached_statement, list[int]()
-        together = PrimaryFile.commit_group
+        together = PrimaryDatabaseFile.commit_group
 
         def slow(self: QueryTracer, cursor: Any, statement: Statement) -> bool:
             if statement.sql == slow_sql:
                 machine.current_machine.sleep(2 * limits.SLOW_QUERY_THRESHOLD_SECONDS)
             return repeat(self, cursor, statement)
 
-        def watched(self: PrimaryFile, queries: Sequence[Query], seconds: float) -> list[JobResult]:
+        def watched(self: PrimaryDatabaseFile, queries: Sequence[Query], seconds: float) -> list[JobResult]:
             groups.append(len(queries))
             return together(self, queries, seconds)
 
         QueryTracer.run_cached_statement = slow  # type: ignore[method-assign]
-        PrimaryFile.commit_group = watched  # type: ignore[method-assign]
+        PrimaryDatabaseFile.commit_group = watched  # type: ignore[method-assign]
         await asyncio.gather(
             *(database.prepare(slow_sql).run() if n == 5 else insert(database, n) for n in range(1, 11))
         )
@@ -164,17 +164,17 @@ def test_concurrent_writes_have_independent_outcomes() -> None:
         await database.exec("CREATE TABLE u (n UNIQUE)")
         add = database.prepare("INSERT INTO u VALUES (?)")
         await asyncio.gather(add.bind(-1).run(), insert(database, 0))
-        undone, together = list[int](), PrimaryFile.commit_group
+        undone, together = list[int](), PrimaryDatabaseFile.commit_group
 
-        def watched(self: PrimaryFile, queries: Sequence[Query], seconds: float) -> list[JobResult]:
+        def watched(self: PrimaryDatabaseFile, queries: Sequence[Query], seconds: float) -> list[JobResult]:
             assert all(query.mode is not Mode.SCRIPT for query in queries)
             try:
                 return together(self, queries, seconds)
-            except GroupRolledBack:
+            except GroupCommitRolledBack:
                 undone.append(len(queries))
                 raise
 
-        PrimaryFile.commit_group = watched  # type: ignore[method-assign]
+        PrimaryDatabaseFile.commit_group = watched  # type: ignore[method-assign]
         script = "INSERT INTO t VALUES (7)"
         await database.prepare(script).run()
         told = await asyncio.gather(

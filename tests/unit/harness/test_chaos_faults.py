@@ -23,7 +23,7 @@ from tests.unit.stream_world import DIALLER, LISTENER, append, run_on
 
 from raylite.actors.core.messages import Appended
 from raylite.actors.follower.journal import Journal
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.server import Server
 from raylite.policies.bookmark import initial_bookmark
@@ -47,7 +47,7 @@ def test_a_cut_stops_the_ways_that_it_names_until_it_ends(tmp_path: Path) -> Non
 
 
 def test_what_arrives_through_a_cut_is_held_until_it_ends_or_the_connection_breaks(tmp_path: Path) -> None:
-    def agree(_connection: Connection, message: Payload) -> Payload:
+    def agree(_connection: Connection, message: WireMessage) -> WireMessage:
         return Appended("db", 1, 1, initial_bookmark("db"))
 
     async def body() -> None:

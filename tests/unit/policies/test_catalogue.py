@@ -82,7 +82,7 @@ def test_a_database_that_was_never_joined_can_be_deleted(database: CatalogueData
 def test_many_databases_are_read_in_parts(
     database: CatalogueDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "CATALOGUE_PAGE_ROWS", 3)
+    monkeypatch.setattr(limits, "CATALOGUE_ROWS_PER_QUERY", 3)
 
     async def case() -> None:
         catalogue, names = database.catalogue, [f"d{number}" for number in range(9)]
@@ -93,7 +93,10 @@ def test_many_databases_are_read_in_parts(
         assert [one.name for one in await catalogue.list_databases()] == names
         assert [one.name for one in await catalogue.list_databases(awake=True)] == names[:4]
         assert await catalogue.database_ids() == [f"id-{name}" for name in names]
-        assert await catalogue.existing_ids(["id-d1", "id-d8", "another"]) == {"id-d1", "id-d8"}
+        assert await catalogue.filter_existing_database_ids(["id-d1", "id-d8", "another"]) == {
+            "id-d1",
+            "id-d8",
+        }
         page = await catalogue.list_page("d1", 2, pattern="d[0-6]", offset=1)
         assert [one.name for one in page] == ["d3", "d4"]
         await catalogue.delete(page[1], 1)

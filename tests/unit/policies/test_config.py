@@ -13,10 +13,10 @@ from raylite.policies.config import (
     PLACEMENT_MODE_NAMES,
     RANGES_BY_SETTING,
     Config,
-    changed_settings,
-    check_running_config,
     check_setting,
-    checked_config,
+    check_settings_match_running_config,
+    config_with_overrides,
+    non_default_settings,
 )
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.hosting import PlacementMode
@@ -29,7 +29,7 @@ def test_every_numeric_setting_has_a_range() -> None:
 
 def test_placement_accepts_only_the_modes() -> None:
     assert tuple(PlacementMode) == PLACEMENT_MODE_NAMES
-    assert changed_settings(checked_config({"placement": "shared"})) == {"placement": "shared"}
+    assert non_default_settings(config_with_overrides({"placement": "shared"})) == {"placement": "shared"}
     for value in ("Shared", "", 1, None, ["auto"]):
         with pytest.raises(ParameterError, match="auto, dedicated or shared"):
             check_setting("placement", value)
@@ -37,7 +37,7 @@ def test_placement_accepts_only_the_modes() -> None:
 
 def test_running_system_refuses_another_placement() -> None:
     with pytest.raises(NotAllowed, match="placement from auto to shared"):
-        check_running_config({"placement": "shared"}, DEFAULT_CONFIG)
+        check_settings_match_running_config({"placement": "shared"}, DEFAULT_CONFIG)
 
 
 @pytest.mark.parametrize("name", RANGES_BY_SETTING)
@@ -47,7 +47,7 @@ def test_range_is_inclusive(name: str) -> None:
     check_setting(name, maximum)
     for value in (minimum - 1, maximum + 1):
         with pytest.raises(ParameterError, match=f"{name}.* from {minimum:,} to {maximum:,}"):
-            checked_config({name: value})
+            config_with_overrides({name: value})
 
 
 @pytest.mark.parametrize("name", RANGES_BY_SETTING)
@@ -59,28 +59,28 @@ def test_value_must_be_a_finite_number(name, value) -> None:
 
 def test_count_must_be_an_integer() -> None:
     with pytest.raises(ParameterError, match="an integer"):
-        checked_config({"result_rows": 10.5})
+        config_with_overrides({"result_rows": 10.5})
 
 
 def test_unknown_name_lists_the_settings() -> None:
     with pytest.raises(ParameterError, match=r"'lease' is not a setting.*lease_seconds"):
-        checked_config({"lease": 5})
+        config_with_overrides({"lease": 5})
 
 
 def test_default_timeout_must_not_exceed_the_maximum() -> None:
     with pytest.raises(ParameterError, match="exceeds max_query_seconds"):
-        checked_config({"max_query_seconds": 10})
-    assert checked_config({"max_query_seconds": 10, "query_seconds": 10}).query_seconds == 10
+        config_with_overrides({"max_query_seconds": 10})
+    assert config_with_overrides({"max_query_seconds": 10, "query_seconds": 10}).query_seconds == 10
 
 
 def test_mapping_keeps_other_settings_and_config_replaces_them() -> None:
     base = Config(result_rows=10)
-    assert checked_config(None, base) == base
-    assert changed_settings(checked_config({"lease_seconds": 5}, base)) == {
+    assert config_with_overrides(None, base) == base
+    assert non_default_settings(config_with_overrides({"lease_seconds": 5}, base)) == {
         "result_rows": 10,
         "lease_seconds": 5,
     }
-    assert checked_config(Config(), base) == DEFAULT_CONFIG
+    assert config_with_overrides(Config(), base) == DEFAULT_CONFIG
 
 
 def test_config_survives_encoding() -> None:
@@ -91,10 +91,10 @@ def test_config_survives_encoding() -> None:
 
 def test_running_system_accepts_only_its_own_values() -> None:
     running = Config(lease_seconds=5)
-    check_running_config(None, running)
-    check_running_config({"lease_seconds": 5.0}, running)
+    check_settings_match_running_config(None, running)
+    check_settings_match_running_config({"lease_seconds": 5.0}, running)
     with pytest.raises(NotAllowed, match="lease_seconds from 5 to 2"):
-        check_running_config({"lease_seconds": 2}, running)
+        check_settings_match_running_config({"lease_seconds": 2}, running)
 
 
 def test_ranges_fit_the_fixed_limits() -> None:

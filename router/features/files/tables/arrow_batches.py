@@ -17,11 +17,11 @@ from raylite.router.features.files.tables.arrow_sizes import (
     PLAIN_TYPE_BY_ARROW_VIEW_TYPE,
     leaf_arrays,
     rows_per_batch,
-    split_into_bounded_slices,
+    split_into_size_limited_slices,
 )
 from raylite.router.features.files.tables.batches import (
     INT64_RANGE,
-    MAX_EXACT_INTEGER,
+    MAX_INTEGER_EXACT_AS_REAL,
     SQLITE_VALUE_TYPES,
     ColumnBatch,
     ColumnValues,
@@ -30,7 +30,7 @@ from raylite.router.features.files.tables.batches import (
 from raylite.router.features.files.tables.options import (
     TableLoadOptions,
     TargetType,
-    format_type_option,
+    column_type_option_hint,
     quote_excerpt,
 )
 from raylite.router.features.files.tables.saved_index import SavedPandasIndex
@@ -47,10 +47,10 @@ _MAX_EXACT_REAL_DIGITS: Final = 15
 _MAX_EXACT_INTEGER_DIGITS: Final = 18
 _TIME_UNITS_PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
 _TRAILING_ZEROS_PATTERN: Final = r"(\.\d*[1-9])0+$|\.0+$"
-_FLOAT_LIST_PATTERN: Final = re.compile(r"\[[-+.,\denul]+\]")
+_JSON_NUMBER_ARRAY_PATTERN: Final = re.compile(r"\[[-+.,\denul]+\]")
 
 
-class ArrowSource:
+class ArrowToSqliteConverter:
     """Converts Arrow data or a pandas data frame to batches of SQLite values, for loading into a table.
 
     Attributes:
@@ -61,7 +61,7 @@ class ArrowSource:
         self._target_table, self._options = target, options
         self.user_notes: dict[str, str] = {}
 
-    def batches_from_stream(
+    def batches_from_arrow_stream(
         self, schema: pa.Schema, parts: Iterable[pa.RecordBatch | pa.Table], rows: int | None
     ) -> Iterator[ColumnBatch]:
         """Convert Arrow record batches to size-limited batches of SQLite values, and yield at least one.
@@ -73,7 +73,7 @@ class ArrowSource:
         self.user_notes |= {one: one for one in index.user_notes}
         # `Schema.empty_table` would import pandas, which takes tens of megabytes.
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
-        yield from index.apply_to_batches(
+        yield from index.add_or_drop_index_columns(
             batch for data in itertools.chain([empty], parts) for batch in batches_from_arrow(data, self)
         )
 
@@ -120,7 +120,7 @@ class ArrowSource:
                 return ColumnValues.from_values(values)
             if types <= {dict, list, type(None)}:
                 return self._convert_to_json_text(name, values)
-            groups = _value_positions_by_type(values)
+            groups = _group_row_indexes_by_value_type(values)
             if len(groups) > 1:
                 kinds = ValueKinds.NONE
                 for positions in groups:
@@ -132,7 +132,7 @@ class ArrowSource:
         try:
             return self.convert_column(name, pa.array(series, from_pandas=True))
         except (pa.ArrowException, OverflowError, TypeError) as error:
-            raise _unconvertible_error(name, error) from error
+            raise _unconvertible_column_error(name, error) from error
 
     def convert_column(self, name: str, column: Any) -> ColumnValues:
         """Convert one Arrow array to a column of SQLite values.
@@ -142,9 +142,9 @@ class ArrowSource:
         try:
             return self._convert_by_arrow_type(name, column)
         except (pa.ArrowException, ValueError, OverflowError) as error:
-            raise _unconvertible_error(name, error) from error
+            raise _unconvertible_column_error(name, error) from error
         except KeyError as error:
-            raise _unconvertible_error(
+            raise _unconvertible_column_error(
                 name, "a map has the same key twice, which JSON cannot hold"
             ) from error
 
@@ -155,20 +155,20 @@ class ArrowSource:
                 return ColumnValues(
                     ValueKinds.TEXT, [None if one is None else str(one) for one in column.to_pylist()]
                 )
-            if len(getattr(kind, "shape", ())) == 1 and _is_vector(kind.storage_type):
+            if len(getattr(kind, "shape", ())) == 1 and _is_float32_list_type(kind.storage_type):
                 return self._convert_by_arrow_type(name, column.cast(kind.storage_type))
             if pa.types.is_nested(kind.storage_type):  # a tensor, for example
                 return self._convert_to_json_text(name, column.to_pylist())
             if kind.extension_name.startswith("arrow."):
                 return self._convert_by_arrow_type(name, column.cast(kind.storage_type))
         elif pa.types.is_dictionary(kind):
-            return self._convert_by_arrow_type(name, _decode_dictionary(column))
+            return self._convert_by_arrow_type(name, _decode_dictionary_array(column))
         elif pa.types.is_run_end_encoded(kind):
             return self._convert_by_arrow_type(name, compute.run_end_decode(column))
         elif pa.types.is_null(kind):
             return ColumnValues(ValueKinds.NONE, [None] * len(column))
         elif pa.types.is_integer(kind) or pa.types.is_boolean(kind):
-            return convert_integers(column.cast(pa.int64()))
+            return convert_int64_array(column.cast(pa.int64()))
         elif pa.types.is_floating(kind):
             reals = column.cast(pa.float64())
             if compute.any(is_nan := compute.is_nan(reals)).as_py():
@@ -194,22 +194,22 @@ class ArrowSource:
                 )
             return self._convert_by_arrow_type(name, _times_to_text(name, column))
         elif (
-            _is_vector(kind)
-            and self._target_table.target_type_for(name, self._options) is not TargetType.TEXT
+            _is_float32_list_type(kind)
+            and self._target_table.target_type_for_column(name, self._options) is not TargetType.TEXT
         ):
             if any(one.null_count for one in leaf_arrays(column)):
                 self.add_user_note(name, "has vectors with missing elements, which were stored as NaN.")
-            return ColumnValues(ValueKinds.BLOB, [_pack_vector(one.values) for one in column])
+            return ColumnValues(ValueKinds.BLOB, [_float32_array_to_blob(one.values) for one in column])
         elif pa.types.is_nested(kind):
             return self._convert_to_json_text(name, column.to_pylist(maps_as_pydicts="strict"))
-        raise _unconvertible_error(name, f"SQLite has no equivalent of {kind}")
+        raise _unconvertible_column_error(name, f"SQLite has no equivalent of {kind}")
 
     def _convert_decimal_column(self, name: str, column: Any) -> ColumnValues:
         """Convert a decimal column to numbers if SQLite can keep its full precision, and otherwise to text."""
-        kind, wanted = column.type, self._target_table.target_type_for(name, self._options)
+        kind, wanted = column.type, self._target_table.target_type_for_column(name, self._options)
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
         if kind.scale == 0 and kind.precision <= _MAX_EXACT_INTEGER_DIGITS:
-            return convert_integers(text.cast(pa.int64()))
+            return convert_int64_array(text.cast(pa.int64()))
         if kind.precision <= _MAX_EXACT_REAL_DIGITS and wanted is not TargetType.TEXT:
             return ColumnValues(ValueKinds.REAL, text.cast(pa.float64()).to_pylist())
         plain = [f"{Decimal(one):f}" if one and "E" in one else one for one in text.to_pylist()]
@@ -217,7 +217,7 @@ class ArrowSource:
             self.add_user_note(
                 name,
                 "has decimals that can have more digits than SQLite's numbers, so they were stored as text. "
-                f"To store numbers, pass {format_type_option(name, 'REAL' if kind.scale > 0 else 'INTEGER')}.",
+                f"To store numbers, pass {column_type_option_hint(name, 'REAL' if kind.scale > 0 else 'INTEGER')}.",
             )
         elif self._options.decimal == "," and wanted in (
             TargetType.INTEGER,
@@ -231,14 +231,14 @@ class ArrowSource:
         try:
             texts = [None if one is None else _JSON_ENCODER.encode(one).decode() for one in values]
         except (TypeError, UnicodeError, RecursionError) as error:
-            raise _unconvertible_error(name, error) from error
+            raise _unconvertible_column_error(name, error) from error
         first = next((one for one in texts if one not in (None, "[]")), None)
-        if first and self._target_table.target_type_for(name, self._options) is not TargetType.VECTOR:
-            if _FLOAT_LIST_PATTERN.fullmatch(first) and "." in first:
+        if first and self._target_table.target_type_for_column(name, self._options) is not TargetType.VECTOR:
+            if _JSON_NUMBER_ARRAY_PATTERN.fullmatch(first) and "." in first:
                 self.add_user_note(
                     name,
                     "has lists of numbers other than float32, which were stored as JSON text. For vector search, "
-                    f'convert them with `astype("float32")`, or pass {format_type_option(name, "VECTOR")}.',
+                    f'convert them with `astype("float32")`, or pass {column_type_option_hint(name, "VECTOR")}.',
                 )
             else:
                 self.add_user_note(name, "has nested values, which were stored as JSON text.")
@@ -246,14 +246,14 @@ class ArrowSource:
 
 
 def batches_from_arrow(
-    data: pa.RecordBatch | pa.Table, source: ArrowSource | None = None
+    data: pa.RecordBatch | pa.Table, source: ArrowToSqliteConverter | None = None
 ) -> Iterator[ColumnBatch]:
     """Convert Arrow data to size-limited batches of SQLite values, and yield at least one batch.
 
     `source` supplies the target table and the load options. The default assumes a new table.
     """
-    source = source or ArrowSource(TargetTable("", []), TableLoadOptions())
-    for part in split_into_bounded_slices(data):
+    source = source or ArrowToSqliteConverter(TargetTable("", []), TableLoadOptions())
+    for part in split_into_size_limited_slices(data):
         yield {
             name: source.convert_column(name, one)
             for name, one in zip(data.schema.names, part.columns, strict=True)
@@ -269,7 +269,7 @@ def _series_size_bytes(series: pd.Series[Any]) -> int:
     return int(decoded.memory_usage(index=False, deep=True))
 
 
-def _value_positions_by_type(values: list[Any]) -> list[list[int]]:
+def _group_row_indexes_by_value_type(values: list[Any]) -> list[list[int]]:
     """Return the positions of the non-None values, grouped by type. Times with and without a zone are two types."""
     groups: dict[tuple[type, bool], list[int]] = {}
     for at, value in enumerate(values):
@@ -278,7 +278,7 @@ def _value_positions_by_type(values: list[Any]) -> list[list[int]]:
     return list(groups.values())
 
 
-def _decode_dictionary(column: Any) -> Any:
+def _decode_dictionary_array(column: Any) -> Any:
     """Convert a dictionary-encoded Arrow array to a plain array.
 
     Arrow's own cast refuses dictionaries of views, which Polars writes, and of lists.
@@ -288,12 +288,12 @@ def _decode_dictionary(column: Any) -> Any:
     return pa.chunked_array([one.dictionary.cast(kind).take(one.indices) for one in chunks], kind)
 
 
-def _is_vector(kind: Any) -> bool:
+def _is_float32_list_type(kind: Any) -> bool:
     is_list = pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind)
     return is_list and kind.value_type == pa.float32()
 
 
-def _pack_vector(elements: Any) -> bytes | None:
+def _float32_array_to_blob(elements: Any) -> bytes | None:
     """Pack an Arrow array of float32 values into a BLOB, in the same format as `Statement.bind`.
 
     A missing element becomes NaN.
@@ -301,9 +301,11 @@ def _pack_vector(elements: Any) -> bytes | None:
     return None if elements is None else elements.to_numpy(zero_copy_only=False).tobytes()
 
 
-def convert_integers(column: Any) -> ColumnValues:
+def convert_int64_array(column: Any) -> ColumnValues:
     """Convert an Arrow array of 64-bit integers to a column of SQLite values."""
-    is_large = any(abs(one or 0) > MAX_EXACT_INTEGER for one in compute.min_max(column).as_py().values())
+    is_large = any(
+        abs(one or 0) > MAX_INTEGER_EXACT_AS_REAL for one in compute.min_max(column).as_py().values()
+    )
     return ColumnValues(
         ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER if is_large else ValueKinds.INTEGER, column.to_pylist()
     )
@@ -321,7 +323,7 @@ def _times_to_text(name: str, column: Any) -> Any:
 def normalize_time_text(name: str, times: Any) -> Any:
     """Strip trailing zeros from times that Arrow formatted as text. Raise `ParameterError` if one is out of range."""
     if compute.any(compute.starts_with(times, "<")).as_py():  # Arrow writes a message in place of the date
-        raise _unconvertible_error(name, "a date or time is out of range")
+        raise _unconvertible_column_error(name, "a date or time is out of range")
     return compute.replace_substring_regex(times, _TRAILING_ZEROS_PATTERN, r"\1")
 
 
@@ -336,7 +338,7 @@ def _to_json_compatible(value: Any) -> object:
 _JSON_ENCODER: Final = msgspec.json.Encoder(enc_hook=_to_json_compatible, decimal_format="number")
 
 
-def _unconvertible_error(name: str, reason: object) -> ParameterError:
+def _unconvertible_column_error(name: str, reason: object) -> ParameterError:
     return ParameterError(
         f"column {quote_excerpt(name)} cannot be stored in SQLite: {quote_excerpt(str(reason))}",
         "Convert the column to 64-bit integers, floats, text or bytes first.",

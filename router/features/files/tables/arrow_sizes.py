@@ -19,7 +19,7 @@ PLAIN_TYPE_BY_ARROW_VIEW_TYPE: Final = {
 }
 """Maps each Arrow view type, which few compute functions support, to an equivalent type that they do support."""
 _VARIABLE_LENGTH_TYPES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
-_UINT32_PER_BINARY_VIEW: Final = 4
+_ARROW_VIEW_SIZE_IN_UINT32S: Final = 4
 
 
 def rows_per_batch(rows: int, columns: int, size_bytes: int) -> int:
@@ -28,12 +28,12 @@ def rows_per_batch(rows: int, columns: int, size_bytes: int) -> int:
     The arguments describe the data that is to be split.
     """
     by_size = limits.TABLE_LOAD_CHUNK_BYTES * rows // max(1, size_bytes)
-    return max(1, min(limits.TABLE_LOAD_CHUNK_VALUES // max(1, columns), by_size))
+    return max(1, min(limits.MAX_VALUES_PER_TABLE_LOAD_CHUNK // max(1, columns), by_size))
 
 
-def split_into_bounded_slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.RecordBatch | pa.Table]:
+def split_into_size_limited_slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.RecordBatch | pa.Table]:
     """Split Arrow data into slices that fit the size limits of a load chunk, and yield at least one slice."""
-    step = limits.TABLE_LOAD_CHUNK_VALUES // max(1, data.num_columns)
+    step = limits.MAX_VALUES_PER_TABLE_LOAD_CHUNK // max(1, data.num_columns)
     for start in range(0, max(1, data.num_rows), step):
         part = data.slice(start, step)
         fitting = rows_per_batch(
@@ -43,7 +43,7 @@ def split_into_bounded_slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.Re
             yield part
         else:  # the large values may all be in one of the slices, so each is measured again
             for offset in range(0, part.num_rows, -(-fitting // 2)):
-                yield from split_into_bounded_slices(part.slice(offset, -(-fitting // 2)))
+                yield from split_into_size_limited_slices(part.slice(offset, -(-fitting // 2)))
 
 
 def decoded_size_bytes(column: Any) -> int:
@@ -92,8 +92,10 @@ def _value_sizes_bytes(array: Any) -> Any:
         runs = np.searchsorted(array.run_ends.to_numpy(), np.arange(count) + array.offset, side="right")
         return _value_sizes_bytes(array.values[int(runs[0]) : int(runs[-1]) + 1])[runs - runs[0]]
     if kind in PLAIN_TYPE_BY_ARROW_VIEW_TYPE:  # a view starts with its value's length
-        words = np.frombuffer(array.buffers()[1], np.uint32, (array.offset + count) * _UINT32_PER_BINARY_VIEW)
-        return words[array.offset * _UINT32_PER_BINARY_VIEW :: _UINT32_PER_BINARY_VIEW]
+        words = np.frombuffer(
+            array.buffers()[1], np.uint32, (array.offset + count) * _ARROW_VIEW_SIZE_IN_UINT32S
+        )
+        return words[array.offset * _ARROW_VIEW_SIZE_IN_UINT32S :: _ARROW_VIEW_SIZE_IN_UINT32S]
     if kind in _VARIABLE_LENGTH_TYPES:
         word = np.int64 if kind in (pa.large_string(), pa.large_binary()) else np.int32
         return np.diff(np.frombuffer(array.buffers()[1], word, array.offset + count + 1)[array.offset :])

@@ -14,14 +14,14 @@ from raylite.policies.features.table_load import ColumnType, RowChunk, casefold_
 from raylite.policies.query import Value
 from raylite.router.features.files.tables.conversion import ColumnConverter
 from raylite.router.features.files.tables.options import (
-    NEW_COLUMN_TYPES,
+    DECLARED_TYPE_BY_TYPE_OPTION,
     TableLoadOptions,
     TargetType,
     quote_excerpt,
 )
 from raylite.router.features.files.tables.target import TargetTable, check_column_names, format_name_list
 
-MAX_EXACT_INTEGER: Final = 1 << 53
+MAX_INTEGER_EXACT_AS_REAL: Final = 1 << 53
 """Every integer up to this magnitude converts to a REAL exactly."""
 INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 HEX_BLOB_PREFIX: Final = "\\x"
@@ -45,10 +45,10 @@ class ValueKinds(enum.Flag):
     @property
     def column_type(self) -> ColumnType:
         """The column type to declare so that SQLite stores all of these kinds of values unchanged."""
-        return _COLUMN_TYPE_BY_KINDS.get(self, ColumnType.ANY)
+        return _COLUMN_TYPE_BY_VALUE_KINDS.get(self, ColumnType.ANY)
 
 
-_COLUMN_TYPE_BY_KINDS: Final = {
+_COLUMN_TYPE_BY_VALUE_KINDS: Final = {
     ValueKinds.INTEGER: ColumnType.INTEGER,
     ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER: ColumnType.INTEGER,
     ValueKinds.INTEGER | ValueKinds.REAL: ColumnType.REAL,
@@ -56,7 +56,7 @@ _COLUMN_TYPE_BY_KINDS: Final = {
     ValueKinds.TEXT: ColumnType.TEXT,
     ValueKinds.BLOB: ColumnType.BLOB,
 }
-_PASSTHROUGH_KINDS_BY_TARGET_TYPE: Final = {
+_VALUE_KINDS_NEEDING_NO_CONVERSION: Final = {
     TargetType.INTEGER: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER,
     TargetType.REAL: ValueKinds.INTEGER | ValueKinds.REAL,
     TargetType.NUMERIC: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER | ValueKinds.REAL,
@@ -65,13 +65,13 @@ _PASSTHROUGH_KINDS_BY_TARGET_TYPE: Final = {
     TargetType.OTHER: ~ValueKinds.TEXT,
 }
 """For each target column type, the kinds of values that SQLite stores correctly without a `ColumnConverter`."""
-_KIND_BY_PYTHON_TYPE: Final = {
+_VALUE_KIND_BY_PYTHON_TYPE: Final = {
     int: ValueKinds.INTEGER,
     float: ValueKinds.REAL,
     str: ValueKinds.TEXT,
     bytes: ValueKinds.BLOB,
 }
-SQLITE_VALUE_TYPES: Final = frozenset({*_KIND_BY_PYTHON_TYPE, type(None)})
+SQLITE_VALUE_TYPES: Final = frozenset({*_VALUE_KIND_BY_PYTHON_TYPE, type(None)})
 
 
 class ColumnValues(msgspec.Struct, frozen=True):
@@ -92,8 +92,8 @@ class ColumnValues(msgspec.Struct, frozen=True):
         """Build a column from SQLite values, and record which storage classes occur among them."""
         kinds, types = ValueKinds.NONE, set(map(type, values))
         for python_type in types:
-            kinds |= _KIND_BY_PYTHON_TYPE.get(python_type, ValueKinds.NONE)
-        if int in types and any(type(one) is int and abs(one) > MAX_EXACT_INTEGER for one in values):
+            kinds |= _VALUE_KIND_BY_PYTHON_TYPE.get(python_type, ValueKinds.NONE)
+        if int in types and any(type(one) is int and abs(one) > MAX_INTEGER_EXACT_AS_REAL for one in values):
             kinds |= ValueKinds.LARGE_INTEGER
         return cls(kinds, values)
 
@@ -146,7 +146,7 @@ class RowEncoder:
         Raise `ParameterError` for a value that does not fit its column.
         """
         batch = {name: self._convert_column(name, column) for name, column in batch.items()}
-        self.declare_columns({name: column.value_kinds for name, column in batch.items()})
+        self.register_source_columns({name: column.value_kinds for name, column in batch.items()})
         self._columns_with_nul_characters.update(
             name for name, column in batch.items() if column.has_nul_character()
         )
@@ -163,7 +163,7 @@ class RowEncoder:
         if values:
             yield from self._encode_chunks(tuple(taken), values, absent)
 
-    def declare_columns(self, kinds: Mapping[str, ValueKinds]) -> None:
+    def register_source_columns(self, kinds: Mapping[str, ValueKinds]) -> None:
         """Register the source's columns, and record which SQLite storage classes occur in each column."""
         if new := [name for name in kinds if name not in self.value_kinds_by_column]:
             check_column_names([*self.value_kinds_by_column, *new])
@@ -188,7 +188,7 @@ class RowEncoder:
                     f"but the source's columns are {format_name_list([*self.value_kinds_by_column])}"
                 )
         return {
-            name: NEW_COLUMN_TYPES[chosen]
+            name: DECLARED_TYPE_BY_TYPE_OPTION[chosen]
             if (chosen := self._options.requested_column_type(name))
             else kinds.column_type
             for name, kinds in self.value_kinds_by_column.items()
@@ -199,13 +199,13 @@ class RowEncoder:
         if name not in self._converters:
             check_column_names([name])
             wanted = (
-                self.target_table.target_type_for(name, self._options)
+                self.target_table.target_type_for_column(name, self._options)
                 if self.target_table.should_load_column(name)
                 else None
             )
             self._converters[name] = ColumnConverter(name, wanted) if wanted else None
         converter = self._converters[name]
-        if converter is None or column.value_kinds in _PASSTHROUGH_KINDS_BY_TARGET_TYPE.get(
+        if converter is None or column.value_kinds in _VALUE_KINDS_NEEDING_NO_CONVERSION.get(
             converter.target_type, ValueKinds.NONE
         ):
             return column

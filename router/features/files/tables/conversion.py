@@ -20,13 +20,13 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.query import Value
 from raylite.router.features.files.tables import notation
 from raylite.router.features.files.tables.notes import non_iso_date_warning
-from raylite.router.features.files.tables.options import TargetType, format_type_option, quote_excerpt
+from raylite.router.features.files.tables.options import TargetType, column_type_option_hint, quote_excerpt
 
 _BOOLEAN_WORDS: Final = {
     **dict.fromkeys(("1", "1.0", "true", "t", "yes", "y", "on"), 1),
     **dict.fromkeys(("0", "0.0", "false", "f", "no", "n", "off"), 0),
 }
-_COMMON_BOOLEAN_VALUES: Final[dict[Value, int | None]] = {
+_BOOLEAN_BY_COMMON_SPELLING: Final[dict[Value, int | None]] = {
     **{
         spell(word): truth
         for word, truth in _BOOLEAN_WORDS.items()
@@ -37,20 +37,20 @@ _COMMON_BOOLEAN_VALUES: Final[dict[Value, int | None]] = {
     1: 1,
 }
 """Maps the common inputs for a BOOLEAN column to 1, 0 or NULL, so that they need no parsing."""
-_MISSING_VALUE_MARKER_PATTERN: Final = re.compile(notation.MISSING_NUMBER_PATTERN)
+_MISSING_VALUE_MARKER_PATTERN: Final = re.compile(notation.NULL_MARKER_PATTERN)
 _NUMBER_PATTERN_BY_DECIMAL_SEPARATOR: Final = {
     None: re.compile(notation.number_pattern(".", grouped=False), re.ASCII),
     ".": re.compile(notation.number_pattern("."), re.ASCII),
     ",": re.compile(notation.number_pattern(","), re.ASCII),
 }
-_NUMBER_TRANSLATION_BY_SEPARATOR: Final = {
+_STR_TRANSLATION_BY_DECIMAL_MARK: Final = {
     ".": str.maketrans("", "", f",{notation.THOUSANDS_SEPARATORS}"),
     ",": str.maketrans(",", ".", f".{notation.THOUSANDS_SEPARATORS}"),
 }
 _LEADING_ZERO_PATTERN: Final = re.compile(r"[-+]?0\d")
 _SQLITE_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*", re.ASCII)
 """Matches the text that SQLite converts to a number in a column with NUMERIC affinity."""
-_INT64_LIMIT: Final = 1 << 63
+_INT64_EXCLUSIVE_MAX: Final = 1 << 63
 _INT64_DIGITS: Final = 19
 _decode_json_float_list: Final = msgspec.json.Decoder(list[float]).decode
 
@@ -81,8 +81,8 @@ class ColumnConverter:
         if self.target_type is TargetType.OTHER:  # SQLite does this conversion
             self._warn_about_dates_and_numeric_text(values)
             return values
-        if self.target_type is TargetType.BOOLEAN and _COMMON_BOOLEAN_VALUES.keys() >= set(values):
-            return [_COMMON_BOOLEAN_VALUES[one] for one in values]
+        if self.target_type is TargetType.BOOLEAN and _BOOLEAN_BY_COMMON_SPELLING.keys() >= set(values):
+            return [_BOOLEAN_BY_COMMON_SPELLING[one] for one in values]
         convert, converted = _CONVERTER_BY_TARGET_TYPE[self.target_type], list[Value]()
         for value in values:
             try:
@@ -90,7 +90,9 @@ class ColumnConverter:
                 converted.append(None if value is None or is_nan else convert(self, value))
             except _TypeMismatchError as misfit:
                 reason, *advice = misfit.args
-                found = f"row {first_row + len(converted)} has {_value_for_message(value)}, which {reason}"
+                found = (
+                    f"row {first_row + len(converted)} has {_format_value_for_message(value)}, which {reason}"
+                )
                 raise type_mismatch_error(self.name, self.target_type, found, *advice) from None
         return converted
 
@@ -98,7 +100,7 @@ class ColumnConverter:
         number = self._parse_number(value)
         if number is None or isinstance(number, int):
             return number
-        if not -_INT64_LIMIT <= number < _INT64_LIMIT:
+        if not -_INT64_EXCLUSIVE_MAX <= number < _INT64_EXCLUSIVE_MAX:
             raise _TypeMismatchError("is beyond 64 bits")
         if number != int(number):
             raise _TypeMismatchError("has a fraction", self._decimal_separator_advice(value))
@@ -112,7 +114,7 @@ class ColumnConverter:
         number = self._parse_number(value)
         if not isinstance(number, Decimal):
             return number
-        is_integer = -_INT64_LIMIT <= number < _INT64_LIMIT and number == int(number)
+        is_integer = -_INT64_EXCLUSIVE_MAX <= number < _INT64_EXCLUSIVE_MAX and number == int(number)
         return int(number) if is_integer else self._round_to_real(number, value)
 
     def _to_boolean(self, value: float | str | bytes) -> Value:
@@ -137,8 +139,8 @@ class ColumnConverter:
         if isinstance(value, str):
             if (blob := notation.parse_hex_blob(value)) is not None:
                 return blob
-            if _json_array_numbers(value):
-                advice = f"To store float32 vectors, pass {format_type_option(self.name, 'VECTOR')}."
+            if _parse_json_number_array(value):
+                advice = f"To store float32 vectors, pass {column_type_option_hint(self.name, 'VECTOR')}."
                 raise _TypeMismatchError("is a list of numbers", advice)
         if not isinstance(value, bytes):
             self._add_user_note(
@@ -146,12 +148,12 @@ class ColumnConverter:
             )
         return value
 
-    def _to_vector(self, value: float | str | bytes) -> Value:
+    def _to_float32_vector_blob(self, value: float | str | bytes) -> Value:
         blob = notation.parse_hex_blob(value) if isinstance(value, str) else value
         if isinstance(value, str) and blob is None:
             if self._is_missing_value_marker(value):
                 return None
-            if elements := _json_array_numbers(value):
+            if elements := _parse_json_number_array(value):
                 try:
                     blob = struct.pack(f"<{len(elements)}f", *elements)
                 except OverflowError:
@@ -171,7 +173,7 @@ class ColumnConverter:
         if note := non_iso_date_warning(self.name, next(iter(texts), "")):
             self.user_notes.setdefault("date", note)
         if changed := next(
-            filterfalse(_survives_numeric_conversion, filter(_SQLITE_NUMBER_PATTERN.fullmatch, texts)), ""
+            filterfalse(_text_round_trips_as_number, filter(_SQLITE_NUMBER_PATTERN.fullmatch, texts)), ""
         ):
             self._add_user_note("has a type for which SQLite stores text such as {} as a number.", changed)
 
@@ -189,7 +191,7 @@ class ColumnConverter:
         if _LEADING_ZERO_PATTERN.match(text):
             self._add_user_note("is numeric, so numbers such as {} lost their leading zeros.", value)
         if self._decimal_separator:
-            text = text.translate(_NUMBER_TRANSLATION_BY_SEPARATOR[self._decimal_separator])
+            text = text.translate(_STR_TRANSLATION_BY_DECIMAL_MARK[self._decimal_separator])
         return int(text) if len(text) < _INT64_DIGITS and text.isdigit() else Decimal(text)
 
     def _round_to_real(self, number: float | Decimal, value: Value) -> float:
@@ -215,7 +217,7 @@ class ColumnConverter:
     def _add_user_note(self, template: str, value: Value) -> None:
         if template not in self.user_notes:
             self.user_notes[template] = (
-                f"Column {quote_excerpt(self.name)} {template.format(_value_for_message(value))}"
+                f"Column {quote_excerpt(self.name)} {template.format(_format_value_for_message(value))}"
             )
 
 
@@ -228,7 +230,7 @@ _CONVERTER_BY_TARGET_TYPE: Final[
     TargetType.BOOLEAN: ColumnConverter._to_boolean,
     TargetType.TEXT: ColumnConverter._to_text,
     TargetType.BLOB: ColumnConverter._to_blob,
-    TargetType.VECTOR: ColumnConverter._to_vector,
+    TargetType.VECTOR: ColumnConverter._to_float32_vector_blob,
 }
 
 
@@ -236,7 +238,8 @@ def type_mismatch_error(name: str, wanted: TargetType, found: str, advice: str =
     """Return the error for a value that does not fit its column. `found` names the row, the value and the reason."""
     return ParameterError(
         f"column {quote_excerpt(name)} is {wanted}, but {found}",
-        advice or f"Correct the value, or load the column as text with {format_type_option(name, 'TEXT')}.",
+        advice
+        or f"Correct the value, or load the column as text with {column_type_option_hint(name, 'TEXT')}.",
     )
 
 
@@ -245,11 +248,11 @@ def rounding_warning_text(name: str, number: str) -> str:
     return (
         f"Column {quote_excerpt(name)} has numbers such as {quote_excerpt(number)}, "
         "which were rounded to a REAL of about 16 digits. "
-        f"To keep all digits, use a TEXT column, which {format_type_option(name, 'TEXT')} creates."
+        f"To keep all digits, use a TEXT column, which {column_type_option_hint(name, 'TEXT')} creates."
     )
 
 
-def _json_array_numbers(text: str) -> list[float]:
+def _parse_json_number_array(text: str) -> list[float]:
     """Parse text as a JSON array of numbers. Return an empty list if the text is anything else."""
     if text.lstrip().startswith("["):
         with contextlib.suppress(msgspec.DecodeError, UnicodeError):
@@ -257,14 +260,14 @@ def _json_array_numbers(text: str) -> list[float]:
     return []
 
 
-def _survives_numeric_conversion(text: str) -> bool:
+def _text_round_trips_as_number(text: str) -> bool:
     """Return whether numeric text stays the same when SQLite converts it to a number and it is printed again."""
     if text.removeprefix("-").isdigit():
         return len(text) < _INT64_DIGITS and str(int(text)) == text
     return repr(float(text)) == text
 
 
-def _value_for_message(value: Value) -> str:
+def _format_value_for_message(value: Value) -> str:
     if isinstance(value, bytes):
         return f"X'{value[:16].hex()}'" + "..." * (len(value) > 16)
     return quote_excerpt(value) if isinstance(value, str) else repr(value)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables import csv_header, csv_layout
 from raylite.router.features.files.tables.batches import ColumnBatch
@@ -52,10 +52,12 @@ class CsvSource:
                     layout.column_count, self._target_table, self._file.name
                 )
             check_column_names(names)
-            columns = [ColumnProfile(name, self._target_type(name), self._options.decimal) for name in names]
-            last_row = _profile_and_store_cells(reader, columns, scratch, self._file.report_progress)
+            columns = [
+                ColumnProfile(name, self._target_column_type(name), self._options.decimal) for name in names
+            ]
+            last_row = _profile_columns_and_spool_cells(reader, columns, scratch, self._file.report_progress)
         self._user_notes += choose_number_formats(columns, layout.delimiter, self._options.decimal)
-        if quoted := [names[at] for at in sorted(reader.quoted_columns)]:
+        if quoted := [names[at] for at in sorted(reader.quoted_column_indexes)]:
             line = reader.first_multiline_row_line_number
             joined = f", and they join line {line} with the next" if line else ""
             self._user_notes.append(
@@ -82,7 +84,7 @@ class CsvSource:
             lines.skip_lines(skipped)
             sample = lines.read_sample_lines()
         if self._options.skip_lines is None and self._options.delimiter is None:
-            csv_header.reject_cli_table_output(sample, self._file.name)
+            csv_header.reject_pretty_printed_table(sample, self._file.name)
         layout = csv_layout.detect_layout(sample, skipped, self._options, usual_delimiter, self._target_table)
         if not layout.column_count:
             raise ParameterError(
@@ -90,10 +92,10 @@ class CsvSource:
                 + (f" after line {skipped}" if skipped else "")
             )
         check_column_count(layout.column_count)
-        if layout.alternative_delimiter:
+        if layout.runner_up_delimiter:
             self._user_notes.append(
                 f"Fields were split at {layout.delimiter!r}, although "
-                f"{layout.alternative_delimiter!r} also fits the first rows. "
+                f"{layout.runner_up_delimiter!r} also fits the first rows. "
                 "Set the delimiter with `delimiter=` or `--delimiter`."
             )
         if title := "".join(sample[: layout.preamble_line_count - skipped]).strip():
@@ -109,30 +111,32 @@ class CsvSource:
             self._user_notes += csv_header.check_header_is_not_data(layout, self._file.name)
         return csv_header.column_names(header, self._target_table, self._user_notes)
 
-    def _target_type(self, name: str) -> TargetType | None:
+    def _target_column_type(self, name: str) -> TargetType | None:
         return (
-            self._target_table.target_type_for(name, self._options)
+            self._target_table.target_type_for_column(name, self._options)
             if self._target_table.should_load_column(name)
             else TargetType.TEXT
         )
 
 
-def _profile_and_store_cells(
+def _profile_columns_and_spool_cells(
     reader: CellReader, columns: Sequence[ColumnProfile], path: Path, report: Callable[[], None]
 ) -> list[str]:
     """Pass every cell to its `ColumnProfile`, and store the cells in a temporary file. Return the last row."""
     schema = pa.schema([(str(at), pa.string()) for at in range(len(columns))])
     block: list[Any] = []
-    with translate_file_errors(path):
+    with translate_temp_file_os_errors(path):
         sink = pa.OSFile(str(path), "wb")
     with sink:
         writer = pa.ipc.new_stream(sink, schema)
         for block in reader.read_row_blocks():
             for column, cells in zip(columns, block, strict=True):
                 column.observe_cells(cells)
-            with translate_file_errors(path):  # an OSError of the reader is about the user's file instead
+            with translate_temp_file_os_errors(
+                path
+            ):  # an OSError of the reader is about the user's file instead
                 writer.write_batch(pa.RecordBatch.from_arrays(block, schema=schema))
             report()
-        with translate_file_errors(path):
+        with translate_temp_file_os_errors(path):
             writer.close()
     return [cells[-1].as_py() or "" for cells in block]

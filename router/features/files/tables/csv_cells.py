@@ -17,19 +17,19 @@ from raylite.router.features.files.tables.csv_layout import CsvError, CsvLayout
 from raylite.router.features.files.tables.options import quote_excerpt
 from raylite.router.features.files.tables.text_files import check_empty_row_limit
 
-_LAYOUT_SAMPLE_CHARACTERS: Final = 64 << 10
+_LAYOUT_DETECTION_CHARACTERS: Final = 64 << 10
 _READ_BLOCK_CHARACTERS: Final = limits.TABLE_LOAD_CHUNK_BYTES // 2
-_COLUMNS_PER_EXTRA_READ_BLOCK: Final = 200
+_COLUMNS_PER_READ_SIZE_INCREASE: Final = 200
 """A block of CSV text grows by `_READ_BLOCK_CHARACTERS` for every this many columns in the file.
 
 Wide files need larger blocks, because each column of a block has a fixed cost.
 """
 _LINE_PATTERN: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
-_QUOTING_ADVICE: Final = (
+_QUOTING_ERROR_ADVICE: Final = (
     'Enclose a field that contains a quote in quotes, and double the quote: "5"" disk". '
     "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
 )
-_MAX_LINES_READ_INDIVIDUALLY: Final = 100
+_MAX_LINES_BEFORE_BLOCK_READS: Final = 100
 """The maximum number of lines to read one by one when a quoted field continues past the end of a block.
 
 The rest is read in blocks.
@@ -50,9 +50,9 @@ class LineReader:
 
     def read_sample_lines(self) -> list[str]:
         """Read the first lines of the text, from which its layout is detected."""
-        return _LINE_PATTERN.findall(self.next_block(_LAYOUT_SAMPLE_CHARACTERS))
+        return _LINE_PATTERN.findall(self.next_block_of_lines(_LAYOUT_DETECTION_CHARACTERS))
 
-    def next_block(self, characters: int) -> str:
+    def next_block_of_lines(self, characters: int) -> str:
         """Read whole lines with a total length of about `characters`. Return "" at the end of the file."""
         return (
             self._pushback_buffer.read(characters) or self._text_stream.read(characters)
@@ -62,7 +62,7 @@ class LineReader:
         """Read a block of lines that contain no quote, or else the next single line."""
         if line := self._pushback_buffer.readline():
             return line
-        block = self.next_block(_LAYOUT_SAMPLE_CHARACTERS)
+        block = self.next_block_of_lines(_LAYOUT_DETECTION_CHARACTERS)
         if (quote := block.find('"')) < 0:
             return block
         end = 1 + max(block.rfind("\n", 0, quote), block.rfind("\r", 0, quote))
@@ -83,7 +83,7 @@ class CellReader:
 
     Attributes:
         empty_row_count: The number of rows so far that were skipped because all their cells are empty.
-        quoted_columns: The positions of the columns with a field in quotes, if the layout's quoting is a guess.
+        quoted_column_indexes: The positions of the columns with a field in quotes, if the layout's quoting is a guess.
         first_multiline_row_line_number: The first line of the first row that has several lines, or 0.
     """
 
@@ -96,10 +96,10 @@ class CellReader:
             layout.uses_quotes is None,
         )
         self.empty_row_count = self.first_multiline_row_line_number = self._row_count = 0
-        self.quoted_columns: set[int] = set()
+        self.quoted_column_indexes: set[int] = set()
         delimiter = re.escape(layout.delimiter)
         self._empty_row_pattern = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
-        self._delete_blanks_translation = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
+        self._drop_blanks_and_delimiters_map = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
         lines.skip_lines(layout.preamble_line_count)
 
     def read_header(self) -> list[str]:
@@ -113,10 +113,10 @@ class CellReader:
 
     def read_row_blocks(self) -> Iterator[list[Any]]:
         """Yield the CSV file's rows in blocks. A block has one Arrow array of text for each column."""
-        while block := self._line_reader.next_block(
-            _READ_BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_EXTRA_READ_BLOCK)
+        while block := self._line_reader.next_block_of_lines(
+            _READ_BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_READ_SIZE_INCREASE)
         ):
-            columns = [] if self._skip_blank_block(block) else self._parse_with_arrow(block)
+            columns = [] if self._skip_block_of_empty_rows(block) else self._parse_with_arrow(block)
             if columns is None:
                 rows = [
                     row
@@ -129,10 +129,10 @@ class CellReader:
                 yield columns
             check_empty_row_limit(self._line_reader.name, self.empty_row_count, self._row_count)
 
-    def _skip_blank_block(self, block: str) -> bool:
+    def _skip_block_of_empty_rows(self, block: str) -> bool:
         """Return whether a block has only empty rows. If so, add them to the count of skipped rows."""
-        if block[:100].translate(self._delete_blanks_translation) or block.translate(
-            self._delete_blanks_translation
+        if block[:100].translate(self._drop_blanks_and_delimiters_map) or block.translate(
+            self._drop_blanks_and_delimiters_map
         ):
             return False
         lines = _count_lines(block)
@@ -180,7 +180,7 @@ class CellReader:
             for number in count():  # a quoted field continues beyond the block
                 more = (
                     self._line_reader.next_line()
-                    if number < _MAX_LINES_READ_INDIVIDUALLY
+                    if number < _MAX_LINES_BEFORE_BLOCK_READS
                     else self._line_reader.next_lines_without_quotes()
                 )
                 if not more:
@@ -204,7 +204,9 @@ class CellReader:
                 raise ParameterError(
                     f"a quoted field in line {line} of {self._line_reader.name} "
                     f"{problem}: {quote_excerpt(lines[start])}",
-                    _QUOTING_ADVICE if is_closed else f"Check that the file is complete. {_QUOTING_ADVICE}",
+                    _QUOTING_ERROR_ADVICE
+                    if is_closed
+                    else f"Check that the file is complete. {_QUOTING_ERROR_ADVICE}",
                 ) from None
             end = reader.line_num
             if end == start + 1:
@@ -252,7 +254,7 @@ class CellReader:
             )
         if has_quotes and self._tracks_quoted_columns:
             quoted = self._find_quoted_cells(cells, text)
-            self.quoted_columns.update(at for at in range(width) if quoted[at] and cells[at])
+            self.quoted_column_indexes.update(at for at in range(width) if quoted[at] and cells[at])
         if has_empty_text:
             quoted = self._find_quoted_cells(cells, text)
             return [cell if cell or quoted[at] else None for at, cell in enumerate(cells[:width])]

@@ -41,7 +41,7 @@ def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
     )
     columns = [[row[at] for row in rows if at < len(row) and row[at]] for at in range(len(header))]
     alike = [
-        name for name, cells in zip(header, columns, strict=True) if _looks_like_column_value(name, cells)
+        name for name, cells in zip(header, columns, strict=True) if _header_cell_looks_like_data(name, cells)
     ]
     line, text = layout.preamble_line_count + 1, quote_excerpt(layout.delimiter.join(header))
     if (
@@ -103,7 +103,7 @@ def warnings_about_totals_row(last_row: Sequence[str]) -> list[str]:
     return []
 
 
-def reject_cli_table_output(lines: Sequence[str], file: str) -> None:
+def reject_pretty_printed_table(lines: Sequence[str], file: str) -> None:
     """Raise `ParameterError` if the file is CLI output in the mode `table`, `markdown` or `line`, rather than CSV."""
     filled = [line for line in lines[:4] if line.strip()]
     is_ruled = (
@@ -119,7 +119,7 @@ def reject_cli_table_output(lines: Sequence[str], file: str) -> None:
         )
 
 
-def _looks_like_column_value(name: str, cells: Sequence[str]) -> bool:
+def _header_cell_looks_like_data(name: str, cells: Sequence[str]) -> bool:
     """Return whether a header cell looks like data: it has the same pattern as most cells below it."""
     form = _classify_cell_format(name)
     return bool(form) and 2 * sum(_classify_cell_format(cell) == form for cell in cells) > len(cells)

@@ -12,24 +12,24 @@ from typing import Any, Final, NamedTuple
 
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.router.features.files.tables.notation import MISSING_NUMBER_PATTERN
+from raylite.router.features.files.tables.notation import NULL_MARKER_PATTERN
 from raylite.router.features.files.tables.options import TableLoadOptions
 from raylite.router.features.files.tables.target import TargetTable
 
-DELIMITERS: Final = ",;\t|"
-_SAMPLE_ROWS: Final = 200
-_MAX_TITLE_ROWS: Final = 30
+CANDIDATE_DELIMITERS: Final = ",;\t|"
+_MAX_SAMPLE_ROWS: Final = 200
+_MAX_TITLE_ROWS_ABOVE_HEADER: Final = 30
 _MAX_SAMPLED_CELLS_PER_ROW: Final = 1 << 15
 """The maximum number of cells to sample from one row, which is more than a spreadsheet has columns.
 
 Further cells would not change the layout.
 """
 _COMMA_OUTSIDE_NUMBER_PATTERN: Final = re.compile(r"(?<!\d),|,(?!\d)")
-_EXCEL_SEPARATOR_LINE: Final = re.compile(r'"?sep=([ -!#-~\t])"?\s*', re.IGNORECASE)
+_EXCEL_SEP_DIRECTIVE_PATTERN: Final = re.compile(r'"?sep=([ -!#-~\t])"?\s*', re.IGNORECASE)
 _NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
 
 
-def _load_separate_csv_module() -> Any:
+def _load_private_csv_module_copy() -> Any:
     """Load a separate copy of Python's `_csv` module with a higher field size limit.
 
     The application's own limit stays unchanged.
@@ -43,8 +43,8 @@ def _load_separate_csv_module() -> Any:
     return module
 
 
-_csv: Final = _load_separate_csv_module()
-CsvError: Final[type[csv.Error]] = _csv.Error
+_csv_module_copy: Final = _load_private_csv_module_copy()
+CsvError: Final[type[csv.Error]] = _csv_module_copy.Error
 
 
 class CsvLayout(NamedTuple):
@@ -56,7 +56,7 @@ class CsvLayout(NamedTuple):
         column_count: The number of columns. Trailing columns without a name or values are not counted.
         uses_quotes: Whether quotes enclose fields. None assumes that they do, although many TSV files have no quoting.
         sample_rows: The first rows, from the header on.
-        alternative_delimiter: Another delimiter that fits the first rows as well, or "".
+        runner_up_delimiter: Another delimiter that fits the first rows as well, or "".
     """
 
     delimiter: str
@@ -65,11 +65,11 @@ class CsvLayout(NamedTuple):
     column_count: int = 0
     uses_quotes: bool | None = True
     sample_rows: Sequence[Sequence[str]] = ()
-    alternative_delimiter: str = ""
+    runner_up_delimiter: str = ""
 
     def create_reader(self, lines: Iterable[str], *, strict: bool = True) -> Iterator[list[str]]:
         """Return a CSV reader over the lines. It never reads beyond the end of the row that it returns."""
-        rows: Iterator[list[str]] = _csv.reader(
+        rows: Iterator[list[str]] = _csv_module_copy.reader(
             lines,
             delimiter=self.delimiter,
             skipinitialspace=self.has_space_after_delimiter,
@@ -100,12 +100,12 @@ class _DelimiterCandidate(NamedTuple):
 
     layout: CsvLayout
     header_matches_target_table: bool = False
-    consistent_row_fraction: float = 0
+    fraction_of_rows_fitting_header: float = 0
     stray_quote_count: int = 0
 
     @property
     def score(self) -> tuple[float, ...]:
-        return self.header_matches_target_table, self.consistent_row_fraction, -self.stray_quote_count
+        return self.header_matches_target_table, self.fraction_of_rows_fitting_header, -self.stray_quote_count
 
 
 def is_number(cell: str) -> bool:
@@ -123,8 +123,8 @@ def detect_layout(
     Raises:
         ParameterError: Two delimiters fit equally well.
     """
-    delimiters = options.delimiter or usual + DELIMITERS.replace(usual, "")
-    if lines and (hint := _EXCEL_SEPARATOR_LINE.fullmatch(lines[0])):
+    delimiters = options.delimiter or usual + CANDIDATE_DELIMITERS.replace(usual, "")
+    if lines and (hint := _EXCEL_SEP_DIRECTIVE_PATTERN.fullmatch(lines[0])):
         lines, skipped, delimiters = lines[1:], skipped + 1, options.delimiter or hint[1]
     candidates = [_evaluate_delimiter(lines, delimiter, options, target) for delimiter in delimiters]
     merit = max(one.score for one in candidates)
@@ -167,7 +167,7 @@ def _break_delimiter_tie(
             f"rows into {best.column_count} fields",
             "Set it with `delimiter=` or `--delimiter`.",
         )
-    return best._replace(alternative_delimiter=second.delimiter)
+    return best._replace(runner_up_delimiter=second.delimiter)
 
 
 def _evaluate_delimiter(
@@ -192,7 +192,7 @@ def _evaluate_delimiter(
     layout = layout._replace(
         preamble_line_count=header.line_index, column_count=width, sample_rows=[row.cells for row in table]
     )
-    names_columns = options.header and _matches_table_columns(header, target)
+    names_columns = options.header and _cells_are_target_column_names(header, target)
     if width < 2:
         return _DelimiterCandidate(layout, names_columns and at == 0 and len(target.columns) == 1)
     fitting = sum(width <= len(row.cells) and max(row.non_empty_columns) < width for row in table)
@@ -200,7 +200,7 @@ def _evaluate_delimiter(
     return _DelimiterCandidate(layout, names_columns, fitting / len(rows), stray_quotes)
 
 
-def _matches_table_columns(row: _SampleRow, target: TargetTable) -> bool:
+def _cells_are_target_column_names(row: _SampleRow, target: TargetTable) -> bool:
     return all(
         target.column(row.cells[at]) or target.column(row.cells[at].strip()) for at in row.non_empty_columns
     )
@@ -214,7 +214,9 @@ def _find_header_or_first_row(
         return 0
     if not options.header:
         return next((at for at, row in enumerate(rows) if not row.cells[0].startswith("# ")), 0)
-    if len(rows[0].non_empty_columns) == len(target.columns) and _matches_table_columns(rows[0], target):
+    if len(rows[0].non_empty_columns) == len(target.columns) and _cells_are_target_column_names(
+        rows[0], target
+    ):
         return 0
     comments = _count_comment_rows(rows)
     return comments + _count_title_rows(rows[comments:])
@@ -230,7 +232,7 @@ def _count_comment_rows(rows: Sequence[_SampleRow]) -> int:
         return 0
     last, following = rows[max(0, marked - 1)], rows[max(1, marked)]
     is_prose = _has_space_after_delimiters(last) and not any(cell.startswith(" ") for cell in following.cells)
-    is_complete = not any(re.fullmatch(MISSING_NUMBER_PATTERN, cell.strip()) for cell in following.cells[1:])
+    is_complete = not any(re.fullmatch(NULL_MARKER_PATTERN, cell.strip()) for cell in following.cells[1:])
     heads_numbers = (
         is_complete and not following.has_number and any(row.has_number for row in rows[marked + 1 :])
     )
@@ -257,7 +259,7 @@ def _sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
             del cells[_MAX_SAMPLED_CELLS_PER_ROW:]
             if any(map(str.strip, cells)):
                 rows.append(_SampleRow(line, cells))
-            if len(rows) == _SAMPLE_ROWS:
+            if len(rows) == _MAX_SAMPLE_ROWS:
                 break
             line = reader.line_num
     return rows
@@ -268,7 +270,7 @@ def _count_title_rows(rows: Sequence[_SampleRow]) -> int:
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
     columns = set[int]().union(*[row.non_empty_columns for row in body if len(row.cells) == width])
-    for at, row in enumerate(rows[:_MAX_TITLE_ROWS]):
+    for at, row in enumerate(rows[:_MAX_TITLE_ROWS_ABOVE_HEADER]):
         # pandas and R leave the name of the first column empty.
         if len(row.cells) == width and row.non_empty_columns >= columns - {0}:
             return at if at and _is_header_below_title(rows, at, len(columns)) else 0

@@ -36,7 +36,7 @@ def choose_number_formats(columns: Sequence[ColumnProfile], delimiter: str, deci
     }
     notes, assumed = list[str](), dict[str, list[str]]()
     for column in columns:
-        if column.possible_number_formats == {NumberFormat.HEX_BLOB} and column.value_count:
+        if column.possible_number_formats == {NumberFormat.HEX_BLOB} and column.non_null_cell_count:
             column.chosen_number_format = NumberFormat.HEX_BLOB
         elif column.is_numeric:
             is_settled = NumberFormat.INTEGER in column.possible_number_formats or decimal is not None
@@ -71,10 +71,10 @@ def _unambiguous_decimal_separator(column: ColumnProfile, delimiter: str) -> str
         is_proof = (
             delimiter != ","
             or column.has_cell_with_period
-            or 2 * column.cells_with_comma_count >= column.value_count
+            or 2 * column.cells_with_comma_count >= column.non_null_cell_count
         )
     else:  # digits that are grouped by points can be phone numbers
-        is_proof = column.has_cell_with_period and delimiter != "," and column.varies_in_length
+        is_proof = column.has_cell_with_period and delimiter != "," and column.cell_lengths_vary
     return (
         ","
         if is_proof

@@ -14,27 +14,27 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from raylite.router.features.files.tables.arrow_batches import compute, convert_integers
+from raylite.router.features.files.tables.arrow_batches import compute, convert_int64_array
 from raylite.router.features.files.tables.batches import ColumnValues, ValueKinds
 from raylite.router.features.files.tables.conversion import rounding_warning_text, type_mismatch_error
 from raylite.router.features.files.tables.notation import (
     HEX_BLOB_PATTERN,
-    MAX_REAL_DIGITS,
-    MISSING_NUMBER_PATTERN,
+    MAX_REAL_SIGNIFICANT_DIGITS,
+    NULL_MARKER_PATTERN,
     THOUSANDS_SEPARATORS,
     loses_digits_as_real,
     number_pattern,
     parse_hex_blob,
 )
 from raylite.router.features.files.tables.notes import boolean_text_warning, non_iso_date_warning
-from raylite.router.features.files.tables.options import TargetType, format_type_option, quote_excerpt
+from raylite.router.features.files.tables.options import TargetType, column_type_option_hint, quote_excerpt
 
 _LEADING_ZERO_PATTERN: Final = r"^-?0\d"
 _NUMBER_LIKE_PATTERN: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"
 _DIGITS_WITH_EXPONENT_PATTERN: Final = r"^\d+(?:[eE]\d+)?$"
 _IPV4_PATTERN: Final = r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-5]|2[0-4]\d|1?\d?\d)$"
 _INTEGER_OR_ZERO_FRACTION_PATTERN: Final = r"^[-+]?\d+(?:[.,]000)?$"
-_LONG_NUMBER_PATTERN: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
+_POSSIBLE_PRECISION_LOSS_PATTERN: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
 _NUMBER_SEPARATOR_PATTERN: Final = re.compile(f"[.,{THOUSANDS_SEPARATORS}]")
 _NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC)
 
@@ -95,7 +95,7 @@ class ColumnProfile:
             self.possible_number_formats = (
                 set()
             )  # the cells are passed on as text, for `RowEncoder` to convert
-        self.value_count = self.cells_with_comma_count = self._row_count = (
+        self.non_null_cell_count = self.cells_with_comma_count = self._row_count = (
             self._missing_value_marker_count
         ) = self._number_like_cell_count = 0
         self.has_cell_with_period = self.has_nonzero_digits_after_separator = (
@@ -104,23 +104,25 @@ class ColumnProfile:
         self._has_minus_sign = self._has_plus_sign = self._has_leading_zero = (
             self._has_integer_too_large_for_real
         ) = self._overflows_int64 = False
-        self._may_be_alphanumeric_codes = self._may_be_ip_addresses = True
+        self._may_be_ids_resembling_exponents = self._may_be_ip_addresses = True
         self._cell_lengths: set[int] = set()
-        self._first_value = self._version_like_cell = ""
+        self._first_non_null_cell = self._version_number_example = ""
         self.non_integer_example = self._non_numeric_cell_description = self._first_cell_losing_precision = ""
 
     def observe_cells(self, cells: Any) -> None:
         """Update the profile with the column's next cells."""
         first_row, self._row_count = self._row_count + 1, self._row_count + len(cells)
-        if self._first_value == "" and cells.null_count < len(cells):
-            self._first_value = cells.drop_null()[0].as_py()
+        if self._first_non_null_cell == "" and cells.null_count < len(cells):
+            self._first_non_null_cell = cells.drop_null()[0].as_py()
         if self._has_leading_zero and not self.must_be_numeric:
             return
-        is_noted = self._non_numeric_cell_description and 2 * self._number_like_cell_count < self.value_count
+        is_noted = (
+            self._non_numeric_cell_description and 2 * self._number_like_cell_count < self.non_null_cell_count
+        )
         if not self.possible_number_formats and (self.target_type is not None or is_noted):
             return
         cleaned = _trim_and_nullify_missing_cells(cells)
-        self.value_count += len(cleaned) - cleaned.null_count
+        self.non_null_cell_count += len(cleaned) - cleaned.null_count
         self._missing_value_marker_count += cleaned.null_count - cells.null_count
         if cleaned.null_count == len(cleaned):
             return
@@ -135,22 +137,22 @@ class ColumnProfile:
                 compute.match_substring_regex(cleaned, _NUMBER_LIKE_PATTERN)
             ).as_py()
         elif NumberFormat.HEX_BLOB not in fitting:
-            self._observe_numbers(cleaned, first_row)
+            self._update_number_statistics(cleaned, first_row)
 
     def _matching_number_formats(self, cleaned: Any) -> set[NumberFormat]:
-        if _are_digits(cleaned):
+        if _are_all_cells_digits(cleaned):
             return self.possible_number_formats - {NumberFormat.HEX_BLOB}
-        if NumberFormat.INTEGER in self.possible_number_formats and _all_match(
+        if NumberFormat.INTEGER in self.possible_number_formats and _all_cells_match_pattern(
             cleaned, _PATTERN_BY_NUMBER_FORMAT[NumberFormat.INTEGER]
         ):
             return self.possible_number_formats - {NumberFormat.HEX_BLOB}
         return {
             one
             for one in self.possible_number_formats - {NumberFormat.INTEGER}
-            if _all_match(cleaned, _PATTERN_BY_NUMBER_FORMAT[one])
+            if _all_cells_match_pattern(cleaned, _PATTERN_BY_NUMBER_FORMAT[one])
         }
 
-    def _observe_numbers(self, cleaned: Any, first_row: int) -> None:
+    def _update_number_statistics(self, cleaned: Any, first_row: int) -> None:
         self._number_like_cell_count += len(cleaned) - cleaned.null_count
         self._has_leading_zero = self._has_leading_zero or _any_true(
             compute.match_substring_regex(cleaned, _LEADING_ZERO_PATTERN)
@@ -164,45 +166,47 @@ class ColumnProfile:
             self.has_cell_with_period = self.has_cell_with_period or _any_true(
                 compute.match_substring(cleaned, ".")
             )
-            self.non_integer_example = self.non_integer_example or _describe_first_mismatch(
+            self.non_integer_example = self.non_integer_example or _describe_first_unmatched_cell(
                 cleaned, _PATTERN_BY_NUMBER_FORMAT[NumberFormat.INTEGER], first_row
             )
-            self._may_be_ip_addresses = self._may_be_ip_addresses and _all_match(cleaned, _IPV4_PATTERN)
+            self._may_be_ip_addresses = self._may_be_ip_addresses and _all_cells_match_pattern(
+                cleaned, _IPV4_PATTERN
+            )
             self.has_nonzero_digits_after_separator = (
                 self.has_nonzero_digits_after_separator
-                or not _all_match(cleaned, _INTEGER_OR_ZERO_FRACTION_PATTERN)
+                or not _all_cells_match_pattern(cleaned, _INTEGER_OR_ZERO_FRACTION_PATTERN)
             )
         if (
             self.target_type is None
             and self.has_cell_with_period
-            and not (self._version_like_cell and self._has_cell_with_one_decimal_place)
+            and not (self._version_number_example and self._has_cell_with_one_decimal_place)
         ):
             self._detect_version_numbers(cleaned)
-        self._may_be_alphanumeric_codes = self._may_be_alphanumeric_codes and (
-            _are_digits(cleaned) or _all_match(cleaned, _DIGITS_WITH_EXPONENT_PATTERN)
+        self._may_be_ids_resembling_exponents = self._may_be_ids_resembling_exponents and (
+            _are_all_cells_digits(cleaned) or _all_cells_match_pattern(cleaned, _DIGITS_WITH_EXPONENT_PATTERN)
         )
         lengths = compute.min_max(compute.binary_length(cleaned)).as_py()
         self._cell_lengths.update(lengths.values())
         if lengths["max"] > 15 or not self.may_be_integers:
             for cell in cleaned.filter(
-                compute.match_substring_regex(cleaned, _LONG_NUMBER_PATTERN)
+                compute.match_substring_regex(cleaned, _POSSIBLE_PRECISION_LOSS_PATTERN)
             ).to_pylist():
-                self._check_number_precision(cell)
+                self._record_precision_loss(cell)
 
     def _detect_version_numbers(self, cleaned: Any) -> None:
         """Record evidence that the cells are version numbers, such as 1.10 and 1.9 in the same column.
 
         Programs write real fractions either with a fixed length or without trailing zeros.
         """
-        if not self._version_like_cell:
+        if not self._version_number_example:
             zeros = cleaned.filter(compute.ends_with(cleaned, "0"))
             found = zeros.filter(compute.match_substring_regex(zeros, r"^\d{1,4}\.[1-9]0$"))
-            self._version_like_cell = found[0].as_py() if len(found) else ""
+            self._version_number_example = found[0].as_py() if len(found) else ""
         self._has_cell_with_one_decimal_place = self._has_cell_with_one_decimal_place or _any_true(
             compute.match_like(cleaned, "%._")
         )
 
-    def _check_number_precision(self, cell: str) -> None:
+    def _record_precision_loss(self, cell: str) -> None:
         """Record whether a long number would lose digits as a REAL or overflow an INTEGER."""
         if (
             self.possible_number_formats
@@ -218,7 +222,7 @@ class ColumnProfile:
             if self._has_integer_too_large_for_real and not self._first_cell_losing_precision:
                 self._first_cell_losing_precision = cell
         elif not self._first_cell_losing_precision and (
-            len(cell.strip("+-0.,")) > MAX_REAL_DIGITS + 1 or "e" in cell.lower()
+            len(cell.strip("+-0.,")) > MAX_REAL_SIGNIFICANT_DIGITS + 1 or "e" in cell.lower()
         ):
             self._first_cell_losing_precision = (
                 cell if loses_digits_as_real(_NUMBER_SEPARATOR_PATTERN.sub("", cell)) else ""
@@ -231,7 +235,7 @@ class ColumnProfile:
             for one in self.possible_number_formats
         }
         last = max(matches, key=lambda one: compute.index(matches[one], False).as_py())
-        cell = _describe_first_mismatch(cleaned, _PATTERN_BY_NUMBER_FORMAT[last], first_row)
+        cell = _describe_first_unmatched_cell(cleaned, _PATTERN_BY_NUMBER_FORMAT[last], first_row)
         return f"{cell}, which is not a number" + (
             " in the notation of the other rows" if len(matches) < 3 else ""
         )
@@ -242,7 +246,7 @@ class ColumnProfile:
         return bool(self.possible_number_formats - {NumberFormat.DECIMAL_POINT, NumberFormat.DECIMAL_COMMA})
 
     @property
-    def varies_in_length(self) -> bool:
+    def cell_lengths_vary(self) -> bool:
         """Whether the cells differ in length, as amounts usually do and phone numbers do not."""
         return len(self._cell_lengths) > 1
 
@@ -255,52 +259,52 @@ class ColumnProfile:
             self._has_integer_too_large_for_real and not self.may_be_integers
         )
         is_phone_number = self.may_be_integers and self._has_plus_sign and not self._has_minus_sign
-        return self.value_count > 0 and not (
-            self._has_leading_zero or is_too_long or is_phone_number or self._may_be_codes_or_ip_addresses
+        return self.non_null_cell_count > 0 and not (
+            self._has_leading_zero or is_too_long or is_phone_number or self._may_be_ids_or_ip_addresses
         )
 
     @property
-    def _may_be_codes_or_ip_addresses(self) -> bool:
+    def _may_be_ids_or_ip_addresses(self) -> bool:
         """Whether the cells are numbers that could also be IP addresses, or codes such as 12E12."""
         return bool(self.possible_number_formats and self.non_integer_example) and (
-            self._may_be_ip_addresses or self._may_be_alphanumeric_codes
+            self._may_be_ip_addresses or self._may_be_ids_resembling_exponents
         )
 
     def user_notes(self) -> Iterator[str]:
         """Yield messages that tell the user how the column's type was chosen and which values were changed."""
         name = quote_excerpt(self.name)
         if self.chosen_number_format is NumberFormat.HEX_BLOB:
-            yield f"Column {name} was read as BLOBs in hexadecimal, such as {quote_excerpt(self._first_value)}."
-        elif self.chosen_number_format is not None and not self._needs_column_converter:
+            yield f"Column {name} was read as BLOBs in hexadecimal, such as {quote_excerpt(self._first_non_null_cell)}."
+        elif self.chosen_number_format is not None and not self._needs_per_value_conversion:
             if self._missing_value_marker_count:
                 yield f"Column {name} has NULL in place of NA or a similar marker."
-            if self._version_like_cell and self._has_cell_with_one_decimal_place:
+            if self._version_number_example and self._has_cell_with_one_decimal_place:
                 yield (
-                    f"Column {name} has {quote_excerpt(self._version_like_cell)}, which lost its zero. "
-                    f"If it is a version, pass {format_type_option(self.name, 'TEXT')}."
+                    f"Column {name} has {quote_excerpt(self._version_number_example)}, which lost its zero. "
+                    f"If it is a version, pass {column_type_option_hint(self.name, 'TEXT')}."
                 )
             if self._first_cell_losing_precision and not self.has_integer_format:
                 yield rounding_warning_text(self.name, self._first_cell_losing_precision)
         elif self.target_type is not None:
             return
-        elif note := non_iso_date_warning(self.name, self._first_value) or boolean_text_warning(
-            self.name, self._first_value
+        elif note := non_iso_date_warning(self.name, self._first_non_null_cell) or boolean_text_warning(
+            self.name, self._first_non_null_cell
         ):
             yield note
         elif (
             self._non_numeric_cell_description
             and not self._has_leading_zero
-            and 2 * self._number_like_cell_count >= self.value_count
+            and 2 * self._number_like_cell_count >= self.non_null_cell_count
         ):
             yield f"Column {name} is TEXT, because {self._non_numeric_cell_description}."
-        elif self._may_be_codes_or_ip_addresses and not self._has_leading_zero:
+        elif self._may_be_ids_or_ip_addresses and not self._has_leading_zero:
             yield (
                 f"Column {name} is TEXT, because {self.non_integer_example}, which may be a code. "
-                f"To read numbers, pass {format_type_option(self.name, 'REAL')}."
+                f"To read numbers, pass {column_type_option_hint(self.name, 'REAL')}."
             )
 
     @property
-    def _needs_column_converter(self) -> bool:
+    def _needs_per_value_conversion(self) -> bool:
         """Whether to pass the cells to `ColumnConverter` as text, because the target type may alter or reject some."""
         may_have_fraction = self.target_type is TargetType.INTEGER and not self.has_integer_format
         return self.must_be_numeric and (
@@ -317,7 +321,7 @@ class ColumnProfile:
 
     def convert_cells(self, cells: Any) -> ColumnValues:
         """Convert text cells to SQLite values, using the column's chosen number format."""
-        if self.chosen_number_format is None or self._needs_column_converter:
+        if self.chosen_number_format is None or self._needs_per_value_conversion:
             kinds = ValueKinds.TEXT if cells.null_count < len(cells) else ValueKinds.NONE
             decimal = (
                 None
@@ -347,17 +351,17 @@ class ColumnProfile:
     def _cast_to_numbers(self, cells: Any) -> ColumnValues:
         if not self.has_integer_format:
             return ColumnValues(ValueKinds.REAL, cells.cast(pa.float64()).to_pylist())
-        return convert_integers(cells.cast(pa.int64()))
+        return convert_int64_array(cells.cast(pa.int64()))
 
 
 def _trim_and_nullify_missing_cells(cells: Any) -> Any:
     """Trim the cells, and replace those that stand for a missing number by NULL."""
-    if _are_digits(cells):
+    if _are_all_cells_digits(cells):
         return cells
     trimmed = compute.utf8_trim_whitespace(cells)
     if not compute.all(compute.string_is_ascii(trimmed)).as_py():
         trimmed = compute.replace_substring(trimmed, "\N{MINUS SIGN}", "-")
-    is_missing = compute.match_substring_regex(trimmed, MISSING_NUMBER_PATTERN)
+    is_missing = compute.match_substring_regex(trimmed, NULL_MARKER_PATTERN)
     return (
         compute.if_else(is_missing, pa.nulls(len(cells), pa.string()), trimmed)
         if _any_true(is_missing)
@@ -365,12 +369,12 @@ def _trim_and_nullify_missing_cells(cells: Any) -> Any:
     )
 
 
-def _are_digits(cells: Any) -> bool:
+def _are_all_cells_digits(cells: Any) -> bool:
     """Return whether all cells consist of ASCII digits. This common case needs no regular expression."""
     return bool(compute.all(compute.ascii_is_decimal(cells)).as_py())
 
 
-def _all_match(cells: Any, pattern: str) -> bool:
+def _all_cells_match_pattern(cells: Any, pattern: str) -> bool:
     return bool(compute.all(compute.match_substring_regex(cells, pattern)).as_py())
 
 
@@ -378,7 +382,7 @@ def _any_true(mask: Any) -> bool:
     return bool(compute.any(mask).as_py())
 
 
-def _describe_first_mismatch(cells: Any, pattern: str, first_row: int) -> str:
+def _describe_first_unmatched_cell(cells: Any, pattern: str, first_row: int) -> str:
     """Return the row number and text of the first cell that does not match `pattern`, for a message."""
     at = compute.index(compute.match_substring_regex(cells, pattern), False).as_py()
     return f"row {first_row + at} has {quote_excerpt(cells[at].as_py())}"

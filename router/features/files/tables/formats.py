@@ -36,7 +36,7 @@ def choose_load_format(path: Path, requested: str | None) -> Format | None:
     None means that the format must be detected from the content.
     """
     if requested is None:
-        return _FORMAT_BY_SUFFIX.get(_format_suffix(path))
+        return _FORMAT_BY_SUFFIX.get(_file_suffix_ignoring_gz(path))
     if requested not in list(Format):
         raise ParameterError(f"the format must be one of {', '.join(Format)}, not {requested!r}")
     return Format(requested)
@@ -49,7 +49,7 @@ def choose_export_format(
 
     Reject options that do not apply to the format.
     """
-    suffix = _format_suffix(path)
+    suffix = _file_suffix_ignoring_gz(path)
     if (requested or suffix.removeprefix(".")) == Format.XLSX:
         raise ParameterError(
             f"cannot export to {path}: raylite does not write .xlsx files", "Export the table to a .csv file."
@@ -74,7 +74,7 @@ def choose_export_format(
     return found
 
 
-def require_files_extra(action: str, module: str = "pyarrow") -> None:
+def require_optional_dependency(action: str, module: str = "pyarrow") -> None:
     """Raise `NotAllowed` unless `module`, an optional dependency from `raylite[files]`, is installed."""
     if find_spec(module) is None:
         raise NotAllowed(
@@ -82,5 +82,5 @@ def require_files_extra(action: str, module: str = "pyarrow") -> None:
         )
 
 
-def _format_suffix(path: Path) -> str:
+def _file_suffix_ignoring_gz(path: Path) -> str:
     return Path(path.name.lower().removesuffix(".gz")).suffix

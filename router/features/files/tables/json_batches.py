@@ -24,8 +24,8 @@ from raylite.router.features.files.tables.batches import (
 )
 from raylite.router.features.files.tables.conversion import rounding_warning_text, type_mismatch_error
 from raylite.router.features.files.tables.json_envelopes import JsonObject, unwrap_rows
-from raylite.router.features.files.tables.notation import MAX_REAL_DIGITS, loses_digits_as_real
-from raylite.router.features.files.tables.notes import encoded_blob_warning, non_iso_date_warning
+from raylite.router.features.files.tables.notation import MAX_REAL_SIGNIFICANT_DIGITS, loses_digits_as_real
+from raylite.router.features.files.tables.notes import hex_or_base64_text_warning, non_iso_date_warning
 from raylite.router.features.files.tables.options import TableLoadOptions, TargetType, quote_excerpt
 from raylite.router.features.files.tables.target import TargetTable, check_column_count, check_column_names
 from raylite.router.features.files.tables.text_files import TextFile, check_empty_row_limit
@@ -38,7 +38,9 @@ _EXPECTED_STRUCTURE_ADVICE: Final = (
     'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
 )
 _UNPREFIXED_HEX_PATTERN: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
-_LONG_NUMBER_PATTERN: Final = re.compile(rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))")
+_TOO_PRECISE_FOR_FLOAT_PATTERN: Final = re.compile(
+    rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))"
+)
 """Matches a number with more digits than a float may keep. The searched text must have a space before each number."""
 _LARGE_EXPONENT_PATTERN: Final = re.compile(rb"e[-+]?\d{3}")
 _MAX_INTEGER_CHARACTERS: Final = 20
@@ -48,7 +50,7 @@ class _RepeatedKeyError(Exception):
     """Raised when a JSON object has the same key twice, so that one of its values would be lost."""
 
 
-def _object_with_unique_keys(pairs: list[tuple[str, Any]]) -> JsonObject:
+def _dict_rejecting_repeated_keys(pairs: list[tuple[str, Any]]) -> JsonObject:
     record = dict(pairs)
     if len(record) < len(pairs):
         for key, value in pairs:
@@ -59,7 +61,7 @@ def _object_with_unique_keys(pairs: list[tuple[str, Any]]) -> JsonObject:
 
 # A number with a fraction or an exponent stays as it is written, until the type of its column is known.
 _decode_json_at_offset: Final = json.JSONDecoder(
-    parse_float=msgspec.Raw, object_pairs_hook=_object_with_unique_keys
+    parse_float=msgspec.Raw, object_pairs_hook=_dict_rejecting_repeated_keys
 ).raw_decode
 
 
@@ -71,7 +73,12 @@ class _JsonScanner:
 
     def __init__(self, text: TextIO, name: str) -> None:
         self._text_stream, self._file_name = text, name
-        self._buffer, self._buffer_offset, self._characters_before_buffer, self._buffer_start_line_number = (
+        (
+            self._buffer,
+            self._buffer_offset,
+            self._buffer_start_character_offset,
+            self._buffer_start_line_number,
+        ) = (
             "",
             0,
             0,
@@ -80,9 +87,9 @@ class _JsonScanner:
 
     @property
     def consumed_character_count(self) -> int:
-        return self._characters_before_buffer + self._buffer_offset
+        return self._buffer_start_character_offset + self._buffer_offset
 
-    def read_records(self) -> Iterator[JsonObject]:
+    def read_top_level_objects(self) -> Iterator[JsonObject]:
         """Yield the objects at the top level, and those in arrays at the top level."""
         while character := self.peek():
             if character != "[":
@@ -148,7 +155,7 @@ class _JsonScanner:
         more = self._text_stream.read(max(_READ_BLOCK_CHARACTERS, pending))
         if more:
             self._buffer_start_line_number += self._buffer.count("\n", 0, self._buffer_offset)
-            self._buffer, self._characters_before_buffer, self._buffer_offset = (
+            self._buffer, self._buffer_start_character_offset, self._buffer_offset = (
                 self._buffer[self._buffer_offset :] + more,
                 self.consumed_character_count,
                 0,
@@ -183,7 +190,9 @@ def read_json_batches(
         block: list[JsonObject] = []
         keys: set[str] = set()
         end, empty = _READ_BLOCK_CHARACTERS, 0
-        for record in unwrap_rows(scanner.read_records(), target, options.key, notes, is_object=is_object):
+        for record in unwrap_rows(
+            scanner.read_top_level_objects(), target, options.key, notes, is_object=is_object
+        ):
             if record:
                 block.append(record)
                 keys.update(record)
@@ -191,7 +200,7 @@ def read_json_batches(
                 empty += 1
             if (
                 scanner.consumed_character_count > end
-                or len(block) * len(keys) > limits.TABLE_LOAD_CHUNK_VALUES
+                or len(block) * len(keys) > limits.MAX_VALUES_PER_TABLE_LOAD_CHUNK
             ):
                 yield columns.build_batch(block)
                 block, keys, end = [], set(), scanner.consumed_character_count + _READ_BLOCK_CHARACTERS
@@ -208,7 +217,7 @@ class _BatchBuilder:
 
     def __init__(self, target: TargetTable, options: TableLoadOptions, notes: list[str]) -> None:
         self._target_table, self._options, self._user_notes = target, options, notes
-        self._columns_by_key: dict[str, _JsonColumnDecoder] = {}
+        self._column_decoders_by_json_key: dict[str, _JsonColumnDecoder] = {}
         self._columns_by_casefolded_name: dict[bytes, _JsonColumnDecoder] = {}
         self.row_count = 0
 
@@ -216,9 +225,9 @@ class _BatchBuilder:
         """Convert the next JSON objects to a batch of columns."""
         spellings: dict[_JsonColumnDecoder, list[str]] = {}
         for key in dict.fromkeys(chain.from_iterable(records)):
-            spellings.setdefault(self._columns_by_key.get(key) or self._add_column_for_key(key), []).append(
-                key
-            )
+            spellings.setdefault(
+                self._column_decoders_by_json_key.get(key) or self._add_column_for_key(key), []
+            ).append(key)
         batch = {}
         for column, keys in spellings.items():
             found = (
@@ -242,11 +251,11 @@ class _BatchBuilder:
             )
         else:
             check_column_count(len(self._columns_by_casefolded_name) + 1)
-            wanted = self._target_table.target_type_for(key, self._options)
+            wanted = self._target_table.target_type_for_column(key, self._options)
             column = self._columns_by_casefolded_name[casefold_identifier(key)] = _JsonColumnDecoder(
                 key, wanted, self._user_notes
             )
-        self._columns_by_key[key] = column
+        self._column_decoders_by_json_key[key] = column
         return column
 
     def _merge_keys_differing_in_case(self, records: Sequence[JsonObject], keys: Sequence[str]) -> list[Any]:
@@ -268,15 +277,17 @@ class _JsonColumnDecoder:
 
     def __init__(self, name: str, wanted: TargetType | None, notes: list[str]) -> None:
         self.name, self._target_type, self._user_notes = name, wanted, notes
-        self._has_values = self._has_warned_about_rounding = False
-        self._has_encoded_blobs: bool | None = None
+        self._has_seen_first_value = self._has_warned_about_rounding = False
+        self._uses_base64_or_byte_arrays: bool | None = None
 
     def convert(self, found: list[Any], first_row: int) -> ColumnValues:
         """Decode the column's next JSON values to SQLite values."""
-        if not self._has_values and (first := next((one for one in found if one is not None), None)):
-            self._has_values = True
+        if not self._has_seen_first_value and (
+            first := next((one for one in found if one is not None), None)
+        ):
+            self._has_seen_first_value = True
             if self._target_type is None and (
-                note := non_iso_date_warning(self.name, first) or encoded_blob_warning(self.name, first)
+                note := non_iso_date_warning(self.name, first) or hex_or_base64_text_warning(self.name, first)
             ):
                 self._user_notes.append(note)
         if self._target_type in (TargetType.BLOB, TargetType.VECTOR):
@@ -302,11 +313,11 @@ class _JsonColumnDecoder:
         if self._target_type is TargetType.TEXT:
             return [_raw_json_number_to_text(one) if type(one) is msgspec.Raw else one for one in found]
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
-        if _LONG_NUMBER_PATTERN.search(
+        if _TOO_PRECISE_FOR_FLOAT_PATTERN.search(
             joined := b" ".join([b"", *numbers])
         ) or _LARGE_EXPONENT_PATTERN.search(joined.lower()):
             if self._target_type in (TargetType.INTEGER, TargetType.NUMERIC):
-                found = [_to_exact_integer(one) if type(one) is msgspec.Raw else one for one in found]
+                found = [_long_whole_number_to_int(one) if type(one) is msgspec.Raw else one for one in found]
             written = (_raw_json_number_to_text(one) for one in found if type(one) is msgspec.Raw)
             if not self._has_warned_about_rounding and (
                 rounded := next(filter(loses_digits_as_real, written), "")
@@ -323,18 +334,18 @@ class _JsonColumnDecoder:
         Ordinary words can be valid base64, so the column must use these notations in every row or in none.
         """
         present = [at for at, one in enumerate(found) if one is not None]
-        if not present or self._has_encoded_blobs is False:
+        if not present or self._uses_base64_or_byte_arrays is False:
             return found
         decoded = list(found)
         for at in present:
             decoded[at] = _decode_blob(found[at], has_byte_arrays=wanted is TargetType.BLOB)
             if decoded[at] is None:
-                if self._has_encoded_blobs:
+                if self._uses_base64_or_byte_arrays:
                     problem = f"row {first_row + at} is not in base64 or a list of bytes, as earlier rows are"
                     raise type_mismatch_error(self.name, wanted, problem)
-                self._has_encoded_blobs = False
+                self._uses_base64_or_byte_arrays = False
                 return found
-        if self._has_encoded_blobs is None:
+        if self._uses_base64_or_byte_arrays is None:
             if all(
                 isinstance(found[at], str) and _UNPREFIXED_HEX_PATTERN.fullmatch(found[at]) for at in present
             ):
@@ -345,7 +356,7 @@ class _JsonColumnDecoder:
                 raise type_mismatch_error(
                     self.name, wanted, problem, "Write hexadecimal BLOBs as \\x00ff or X'00ff'."
                 )
-            self._has_encoded_blobs = True
+            self._uses_base64_or_byte_arrays = True
             notation = "base64" if isinstance(found[present[0]], str) else "lists of bytes"
             self._user_notes.append(
                 f"Column {quote_excerpt(self.name)} is {wanted}, so its values were read as {notation}."
@@ -366,9 +377,9 @@ def _raw_json_number_to_text(number: msgspec.Raw) -> str:
     return bytes(number).decode()
 
 
-def _to_exact_integer(number: msgspec.Raw) -> int | msgspec.Raw:
+def _long_whole_number_to_int(number: msgspec.Raw) -> int | msgspec.Raw:
     """Return a long whole number such as 9007199254740993.0 as an integer, because a float would round it."""
-    if len(number) <= MAX_REAL_DIGITS:
+    if len(number) <= MAX_REAL_SIGNIFICANT_DIGITS:
         return number
     whole, _, fraction = _raw_json_number_to_text(number).partition(".")
     return (

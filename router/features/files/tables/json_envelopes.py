@@ -12,9 +12,9 @@ from raylite.router.features.files.tables.target import TargetTable, check_colum
 
 JsonObject = dict[str, Any]
 
-_COMMON_ENVELOPE_KEYS: Final = frozenset({"data", "items", "records", "result", "results", "rows"})
-_QUERY_RESULT_KEYS: Final = frozenset({"results", "success", "meta"})
-_MAX_ENVELOPE_DEPTH: Final = 3
+_COMMON_ROW_ARRAY_KEYS: Final = frozenset({"data", "items", "records", "result", "results", "rows"})
+_CLOUDFLARE_D1_RESULT_KEYS: Final = frozenset({"results", "success", "meta"})
+_MAX_ROW_ARRAY_SEARCH_DEPTH: Final = 3
 _LOAD_AS_ONE_ROW_ADVICE: Final = "To load the object as one row, pass `kind='jsonl'` or `--format jsonl`."
 
 
@@ -33,19 +33,19 @@ def unwrap_rows(
     if key is not None:
         return chain.from_iterable(_rows_at_key(one, key) for one in records)
     first = list(islice(records, 2))
-    if is_object and len(first) == 1 and not _is_query_result(first[0]):
-        first = _find_rows(first[0], target, notes)
+    if is_object and len(first) == 1 and not _is_cloudflare_d1_result(first[0]):
+        first = _find_rows_in_wrapper_object(first[0], target, notes)
     records = chain(first, records)
-    if first and _is_query_result(first[0]) and not target.column("results"):
+    if first and _is_cloudflare_d1_result(first[0]) and not target.column("results"):
         notes.append("The file holds the result of a query, so the rows were taken from the key 'results'.")
-        return _rows_of_query_results(records)
+        return _rows_of_cloudflare_d1_results(records)
     return records
 
 
 def _rows_at_key(document: JsonObject, key: str) -> list[JsonObject]:
     arrays = dict(_find_object_arrays(document, key.count(".") + 1))
     if key not in arrays:
-        others = dict(_find_object_arrays(document, _MAX_ENVELOPE_DEPTH))
+        others = dict(_find_object_arrays(document, _MAX_ROW_ARRAY_SEARCH_DEPTH))
         raise ParameterError(
             f"an object in the file has no array of objects under the key {quote_excerpt(key)}",
             f"The keys with such arrays are {format_name_list([*others])}."
@@ -55,10 +55,12 @@ def _rows_at_key(document: JsonObject, key: str) -> list[JsonObject]:
     return arrays[key]
 
 
-def _find_rows(document: JsonObject, target: TargetTable, notes: list[str]) -> list[JsonObject]:
+def _find_rows_in_wrapper_object(
+    document: JsonObject, target: TargetTable, notes: list[str]
+) -> list[JsonObject]:
     is_row = all(map(target.column, document))
-    arrays = {} if is_row else dict(_find_object_arrays(document, _MAX_ENVELOPE_DEPTH))
-    usual = [key for key in arrays if key in _COMMON_ENVELOPE_KEYS or len(document) == 1 == len(arrays)]
+    arrays = {} if is_row else dict(_find_object_arrays(document, _MAX_ROW_ARRAY_SEARCH_DEPTH))
+    usual = [key for key in arrays if key in _COMMON_ROW_ARRAY_KEYS or len(document) == 1 == len(arrays)]
     filled = [key for key, rows in arrays.items() if rows]
     keys = [key for key in usual if key in filled] or filled or usual[:1]
     if len(keys) > 1:
@@ -85,15 +87,15 @@ def _find_object_arrays(document: JsonObject, depth: int) -> Iterator[tuple[str,
             yield from ((f"{key}.{inner}", rows) for inner, rows in _find_object_arrays(value, depth - 1))
 
 
-def _is_query_result(record: JsonObject) -> bool:
+def _is_cloudflare_d1_result(record: JsonObject) -> bool:
     """Return whether an object is the result of one statement, in the form of Cloudflare D1."""
-    return record.keys() >= _QUERY_RESULT_KEYS and isinstance(record["results"], list | dict)
+    return record.keys() >= _CLOUDFLARE_D1_RESULT_KEYS and isinstance(record["results"], list | dict)
 
 
-def _rows_of_query_results(results: Iterator[JsonObject]) -> Iterator[JsonObject]:
+def _rows_of_cloudflare_d1_results(results: Iterator[JsonObject]) -> Iterator[JsonObject]:
     has_rows = False
     for result in results:
-        rows = _rows_of_query_result(result)
+        rows = _rows_of_cloudflare_d1_result(result)
         if rows and has_rows:
             raise ParameterError(
                 "the file holds the rows of several statements",
@@ -103,7 +105,7 @@ def _rows_of_query_results(results: Iterator[JsonObject]) -> Iterator[JsonObject
         yield from rows
 
 
-def _rows_of_query_result(result: JsonObject) -> list[JsonObject]:
+def _rows_of_cloudflare_d1_result(result: JsonObject) -> list[JsonObject]:
     match result:
         case {"columns": list(names), "rows": list(rows)} | {
             "results": {"columns": list(names), "rows": list(rows)}

@@ -6,16 +6,16 @@ import math
 import re
 from typing import Final
 
-MISSING_NUMBER_PATTERN: Final = r"^(?:|NA|N/A|n/a|#N/A|NaN|nan|NULL|null|None|\\N)$"
+NULL_MARKER_PATTERN: Final = r"^(?:|NA|N/A|n/a|#N/A|NaN|nan|NULL|null|None|\\N)$"
 """Matches the text that stands for a missing number, such as NA or NULL."""
 THOUSANDS_SEPARATORS: Final = " \u00a0\u202f\u2009'’"
 """The thousands separators that are valid with both a decimal point and a decimal comma."""
 HEX_BLOB_PATTERN: Final = r"^(?:\\x(?:[0-9a-fA-F]{2})*|[xX]'(?:[0-9a-fA-F]{2})*')$"
 """Matches a hexadecimal BLOB, written as in PostgreSQL and raylite's exports, or as an SQL literal."""
-MAX_REAL_DIGITS: Final = 17
+MAX_REAL_SIGNIFICANT_DIGITS: Final = 17
 """The maximum number of significant decimal digits that are needed to write a REAL exactly."""
 SET_DECIMAL_SEPARATOR_ADVICE: Final = "Set the decimal separator with `decimal=` or `--decimal`."
-_HEX_DIGITS: Final = re.compile(r"\\x([0-9a-fA-F]*)|[xX]'([0-9a-fA-F]*)'")
+_HEX_BLOB_DIGITS_PATTERN: Final = re.compile(r"\\x([0-9a-fA-F]*)|[xX]'([0-9a-fA-F]*)'")
 
 
 def number_pattern(decimal: str, *, fraction: bool = True, grouped: bool = True) -> str:
@@ -29,7 +29,7 @@ def number_pattern(decimal: str, *, fraction: bool = True, grouped: bool = True)
 
 def parse_hex_blob(text: str) -> bytes | None:
     """Return the bytes of a text that matches `HEX_BLOB_PATTERN`, and otherwise None."""
-    if found := _HEX_DIGITS.fullmatch(text):
+    if found := _HEX_BLOB_DIGITS_PATTERN.fullmatch(text):
         digits = found[1] or found[2] or ""
         return None if len(digits) % 2 else bytes.fromhex(digits)
     return None
@@ -42,7 +42,7 @@ def loses_digits_as_real(number: str) -> bool:
     """
     mantissa, _, exponent = number.lower().partition("e")
     digits = mantissa.replace(".", "").strip("+-0")
-    if len(digits) > MAX_REAL_DIGITS:
+    if len(digits) > MAX_REAL_SIGNIFICANT_DIGITS:
         return True
     is_extreme = bool(exponent and digits) and abs(float(number)) in (0, math.inf)
     return is_extreme and (digits, exponent.lstrip("+")) != ("9", "999")

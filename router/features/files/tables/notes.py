@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from raylite.router.features.files.tables.notation import parse_hex_blob
-from raylite.router.features.files.tables.options import format_type_option, quote_excerpt
+from raylite.router.features.files.tables.options import column_type_option_hint, quote_excerpt
 
 _NON_ISO_DATE_PATTERN: Final = re.compile(
     r"(?:\d\d?[./-]\d\d?[./-]\d{4}|\d{4}/\d\d?/\d\d?|\d\d?[ -][A-Z][a-z]{2}[ -]\d{4})\b"
@@ -24,7 +24,7 @@ def non_iso_date_warning(column: str, value: object) -> str:
     )
 
 
-def encoded_blob_warning(column: str, value: object) -> str:
+def hex_or_base64_text_warning(column: str, value: object) -> str:
     """Return a warning for the user if the value is text that looks like an encoded BLOB, or else ""."""
     if not (
         isinstance(value, str)
@@ -33,7 +33,7 @@ def encoded_blob_warning(column: str, value: object) -> str:
         return ""
     return (
         f"Column {quote_excerpt(column)} keeps text such as {quote_excerpt(value)} as it is written. "
-        f"To decode BLOBs, pass {format_type_option(column, 'BLOB')}."
+        f"To decode BLOBs, pass {column_type_option_hint(column, 'BLOB')}."
     )
 
 
@@ -43,5 +43,5 @@ def boolean_text_warning(column: str, value: object) -> str:
         return ""
     return (
         f"Column {quote_excerpt(column)} keeps {quote_excerpt(value)} as text. "
-        f"To store 1 and 0, pass {format_type_option(column, 'BOOLEAN')}."
+        f"To store 1 and 0, pass {column_type_option_hint(column, 'BOOLEAN')}."
     )

@@ -34,7 +34,7 @@ class TargetType(enum.StrEnum):
     OTHER = "OTHER"
 
 
-NEW_COLUMN_TYPES: Final = {
+DECLARED_TYPE_BY_TYPE_OPTION: Final = {
     TargetType.INTEGER: ColumnType.INTEGER,
     TargetType.REAL: ColumnType.REAL,
     TargetType.TEXT: ColumnType.TEXT,
@@ -81,9 +81,9 @@ class TableLoadOptions(msgspec.Struct):
 
     def __post_init__(self) -> None:
         for name, kind in self.types.items():
-            if not isinstance(kind, str) or kind.upper() not in NEW_COLUMN_TYPES:
+            if not isinstance(kind, str) or kind.upper() not in DECLARED_TYPE_BY_TYPE_OPTION:
                 raise ParameterError(
-                    f"the type of column {name!r} must be one of {', '.join(NEW_COLUMN_TYPES)}, not {kind!r}"
+                    f"the type of column {name!r} must be one of {', '.join(DECLARED_TYPE_BY_TYPE_OPTION)}, not {kind!r}"
                 )
         if self.encoding is not None:
             try:
@@ -117,7 +117,7 @@ class TableLoadOptions(msgspec.Struct):
         return next((TargetType(kind.upper()) for kind in chosen), None)
 
 
-def format_type_option(column: str, kind: str) -> str:
+def column_type_option_hint(column: str, kind: str) -> str:
     """Format the Python argument and the CLI flag that set a column's type, for use in a message."""
     return f"`types={{{quote_excerpt(column)}: {kind!r}}}` or `--type`"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from raylite.actors.platform.stop import CancellationToken
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies.features.table_load import ColumnType
 from raylite.router.features.files.tables.formats import Format
 from raylite.router.features.files.tables.target import TargetTable
@@ -23,14 +23,14 @@ from raylite.router.features.files.tables.writers import (
 from raylite.router.features.files.transfer.local_files import ExportDestination, open_gzip_writer
 
 
-class TableOutput:
+class TableExportFile:
     """Writes an exported table to a temporary file, and then moves it to its destination.
 
     Leaving the `with` block deletes any temporary file. All methods do blocking I/O.
     """
 
     _writer: TableWriter
-    _raw_file: BinaryIO
+    _temporary_file: BinaryIO
 
     def __init__(self, path: Path, table_format: Format, stop: CancellationToken) -> None:
         self._path, self._format, self._cancellation_token = path, table_format, stop
@@ -49,9 +49,9 @@ class TableOutput:
 
     def start(self, table: TargetTable, columns: Sequence[str], escape_formulas: bool) -> None:
         """Create the temporary export file, and write any header that its format needs."""
-        with translate_file_errors(self._path):
-            self._raw_file = self._file_exit_stack.enter_context(self._temporary_path.open("xb"))
-            file: BinaryIO = self._raw_file
+        with translate_temp_file_os_errors(self._path):
+            self._temporary_file = self._file_exit_stack.enter_context(self._temporary_path.open("xb"))
+            file: BinaryIO = self._temporary_file
             if self._path.suffix.lower() == ".gz":
                 file = self._file_exit_stack.enter_context(open_gzip_writer(file))
             if self._format is Format.PARQUET:
@@ -70,13 +70,13 @@ class TableOutput:
 
     def write(self, rows: Rows) -> int:
         """Write rows, and return the size of the file so far."""
-        with translate_file_errors(self._path):
+        with translate_temp_file_os_errors(self._path):
             self._writer.write(rows)
-            return self._raw_file.tell()
+            return self._temporary_file.tell()
 
     def finish(self) -> int:
         """Complete the export file, and deliver it to the destination path or pipe. Return its size in bytes."""
-        with translate_file_errors(self._path):
+        with translate_temp_file_os_errors(self._path):
             self._writer.finish(self._cancellation_token.raise_if_cancelled_or_expired)
             self._file_exit_stack.close()
         return self._destination.move_into_place(self._temporary_path)

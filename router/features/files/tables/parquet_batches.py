@@ -12,7 +12,11 @@ import pyarrow.parquet
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.features.files.tables.arrow_batches import ArrowSource, compute, normalize_time_text
+from raylite.router.features.files.tables.arrow_batches import (
+    ArrowToSqliteConverter,
+    compute,
+    normalize_time_text,
+)
 from raylite.router.features.files.tables.arrow_sizes import (
     decoded_size_bytes,
     largest_value_bytes,
@@ -27,11 +31,11 @@ _MAX_DECODED_BYTES_PER_READ: Final = 16 << 20
 """The size limit for the rows of one read, assuming that each row has the largest values of its row group."""
 _VALUE_SIZE_SAMPLE_ROWS: Final = 256
 _BYTES_PER_NUMERIC_VALUE: Final = 8
-_VALUE_OVERHEAD_BYTES: Final = 5
+_PAGE_OVERHEAD_BYTES_PER_VALUE: Final = 5
 """An upper bound on the bytes that the length of a text value and its null flag take in a Parquet page."""
 
 
-class _RowGroupSize(NamedTuple):
+class _RowGroupDecodedSize(NamedTuple):
     """Lower and upper estimates of a Parquet row group's decoded size, from its metadata and dictionaries."""
 
     min_bytes: int
@@ -51,8 +55,10 @@ class ParquetFile:
     _metadata: Any = None
     _row_count: int
 
-    def __init__(self, path: Path, name: str, source: ArrowSource, advance: Callable[[float], None]) -> None:
-        self._path, self._file_name, self._arrow_source, self._on_progress = path, name, source, advance
+    def __init__(
+        self, path: Path, name: str, source: ArrowToSqliteConverter, advance: Callable[[float], None]
+    ) -> None:
+        self._path, self._file_name, self._arrow_converter, self._on_progress = path, name, source, advance
 
     def read_batches(self) -> Iterator[ColumnBatch]:
         """Yield the rows. Raise `ParameterError` if the file is corrupt, and `LimitExceeded` if it is too large."""
@@ -64,7 +70,7 @@ class ParquetFile:
                 self._row_count = sum(
                     self._metadata.row_group(at).num_rows for at in range(reader.num_row_groups)
                 )
-                yield from self._arrow_source.batches_from_stream(
+                yield from self._arrow_converter.batches_from_arrow_stream(
                     reader.schema_arrow, self._record_batches(reader), self._row_count
                 )
         except (pa.ArrowException, OSError, UnicodeError) as error:
@@ -79,9 +85,9 @@ class ParquetFile:
         )  # fmt: skip
 
     def _record_batches(self, reader: Any) -> Iterator[pa.RecordBatch]:
-        groups = [self._row_group_size(number) for number in range(self._metadata.num_row_groups)]
+        groups = [self._estimate_row_group_size(number) for number in range(self._metadata.num_row_groups)]
         self._check_decoded_size_limit(groups, len(reader.schema_arrow))
-        int96, done = self._int96_columns(reader.schema_arrow), 0
+        int96, done = self._int96_timestamp_columns(reader.schema_arrow), 0
         is_from_arrow = (self._metadata.created_by or "").startswith("parquet-cpp")
         for number, group in enumerate(groups):
             stored = self._metadata.row_group(number)
@@ -96,7 +102,7 @@ class ParquetFile:
                 if finer is None:
                     yield batch
                 else:
-                    yield _restore_nanoseconds(batch, finer.select(int96), is_from_arrow=is_from_arrow)
+                    yield _restore_int96_nanoseconds(batch, finer.select(int96), is_from_arrow=is_from_arrow)
                 done += batch.num_rows
                 self._on_progress(done / max(done, self._row_count, 1))
         if done != self._row_count:
@@ -104,49 +110,54 @@ class ParquetFile:
                 f"{self._file_name} is damaged: it has {done:,} rows, but its metadata says {self._row_count:,}"
             )
 
-    def _int96_columns(self, schema: pa.Schema) -> list[str]:
+    def _int96_timestamp_columns(self, schema: pa.Schema) -> list[str]:
         """Return the names of the top-level columns that use Parquet's legacy INT96 timestamp type."""
         paths = [one.path for one in self._metadata.schema if one.physical_type == "INT96"]
         plain = [one.name for one in schema if pa.types.is_timestamp(one.type) and one.name in paths]
         for path in paths:
             if path not in plain:
-                self._arrow_source.add_user_note(
+                self._arrow_converter.add_user_note(
                     path, "has nested INT96 timestamps, which were cut to microseconds."
                 )
         return plain
 
-    def _row_group_size(self, number: int) -> _RowGroupSize:
+    def _estimate_row_group_size(self, number: int) -> _RowGroupDecodedSize:
         self._on_progress(0)
         stored = self._metadata.row_group(number)
         chunks = [stored.column(at) for at in range(stored.num_columns)]
         least = 0
         for chunk in chunks:
             if chunk.physical_type == "BYTE_ARRAY" and not chunk.has_dictionary_page:
-                size = max(0, chunk.total_uncompressed_size - _VALUE_OVERHEAD_BYTES * chunk.num_values)
+                size = max(
+                    0, chunk.total_uncompressed_size - _PAGE_OVERHEAD_BYTES_PER_VALUE * chunk.num_values
+                )
                 if stored.num_rows and (average := size // stored.num_rows) > limits.VALUE_BYTES:
                     what = f"a value in column {quote_excerpt(chunk.path_in_schema)} of {self._file_name}"
                     advice = "Store large values outside the database."
                     raise LimitExceeded(what, average, limits.VALUE_BYTES, "bytes", advice)
                 least += size
         most, repetitive = 0, []
-        reader = self._open_dictionary_reader(number)
+        reader = self._open_reader_keeping_dictionaries(number)
         for at, chunk in enumerate(chunks):
             width = (
                 _sample_largest_value_bytes(reader, number, chunk) or self._metadata.schema.column(at).length
             )
             size = chunk.num_values * max(width, _BYTES_PER_NUMERIC_VALUE)
             most += max(size, chunk.total_uncompressed_size)
-            if _has_dictionary(chunk) and size > _BYTES_PER_NUMERIC_VALUE * chunk.total_uncompressed_size:
+            if (
+                _is_dictionary_encoded(chunk)
+                and size > _BYTES_PER_NUMERIC_VALUE * chunk.total_uncompressed_size
+            ):
                 repetitive.append(chunk.path_in_schema)
-        return _RowGroupSize(least, most, repetitive)
+        return _RowGroupDecodedSize(least, most, repetitive)
 
-    def _open_dictionary_reader(self, number: int) -> Any:
+    def _open_reader_keeping_dictionaries(self, number: int) -> Any:
         """Open the file so that the dictionaries of a row group are not expanded."""
         stored = self._metadata.row_group(number)
-        columns = [at for at in range(stored.num_columns) if _has_dictionary(stored.column(at))]
+        columns = [at for at in range(stored.num_columns) if _is_dictionary_encoded(stored.column(at))]
         return self._open_reader(read_dictionary=columns)
 
-    def _check_decoded_size_limit(self, groups: list[_RowGroupSize], columns: int) -> None:
+    def _check_decoded_size_limit(self, groups: list[_RowGroupDecodedSize], columns: int) -> None:
         """Refuse a file that is too large to load, before its rows fill the temporary disk."""
         least = self._row_count * columns + sum(one.min_bytes for one in groups)
         may_exceed = sum(one.max_bytes for one in groups) > limits.TRANSFER_BYTES
@@ -155,9 +166,9 @@ class ParquetFile:
             for number, group in enumerate(groups)
             if may_exceed and group.highly_compressed_columns
             for batch in _read_row_group(
-                self._open_dictionary_reader(number),
+                self._open_reader_keeping_dictionaries(number),
                 number,
-                limits.TABLE_LOAD_CHUNK_VALUES,
+                limits.MAX_VALUES_PER_TABLE_LOAD_CHUNK,
                 group.highly_compressed_columns,
             )
         )
@@ -191,13 +202,13 @@ def _has_only_nulls(chunk: Any) -> bool:
     return bool(chunk.is_stats_set and chunk.statistics.null_count == chunk.num_values)
 
 
-def _has_dictionary(chunk: Any) -> bool:
+def _is_dictionary_encoded(chunk: Any) -> bool:
     """Return whether Arrow can read a column chunk as the dictionary in which it stores text or bytes."""
     encodings = " ".join(chunk.encodings)
     return chunk.physical_type == "BYTE_ARRAY" and "DICTIONARY" in encodings and "DELTA" not in encodings
 
 
-def _restore_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> Any:
+def _restore_int96_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> Any:
     """Restore the nanosecond digits of INT96 timestamps. `wrapped` has the timestamps in nanoseconds, modulo 2^64."""
     for name in wrapped.schema.names:
         micros = batch[name].cast(pa.timestamp("us")).view(pa.int64())

@@ -42,7 +42,7 @@ class SavedPandasIndex:
 
     def __init__(self, schema: pa.Schema, rows: int | None, target: TargetTable) -> None:
         self.user_notes: list[str] = []
-        self._skipped_columns: set[str] = set()
+        self._unnamed_index_columns: set[str] = set()
         self._range_indexes_by_name: dict[str, range] = {}
         try:
             levels = msgspec.json.decode((schema.metadata or {}).get(b"pandas", b"{}"), type=_PandasMetadata)
@@ -60,12 +60,12 @@ class SavedPandasIndex:
             elif (
                 _UNNAMED_INDEX_PATTERN.fullmatch(level) and level in schema.names and not target.column(level)
             ):
-                self._skipped_columns.add(level)
+                self._unnamed_index_columns.add(level)
                 self.user_notes.append(
                     f"Column {quote_excerpt(level)} is a pandas index without a name, so it was skipped."
                 )
 
-    def apply_to_batches(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
+    def add_or_drop_index_columns(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
         """Yield the batches with a named pandas index added as a column, and with an unnamed index removed."""
         start = 0
         for batch in batches:
@@ -75,7 +75,7 @@ class SavedPandasIndex:
                 for name, keys in self._range_indexes_by_name.items()
             }
             yield index | {
-                name: column for name, column in batch.items() if name not in self._skipped_columns
+                name: column for name, column in batch.items() if name not in self._unnamed_index_columns
             }
             start = end
 

@@ -10,10 +10,14 @@ from typing import Any, Final
 import pyarrow as pa
 
 from raylite.policies.errors import ParameterError
-from raylite.router.features.files.tables.arrow_batches import ArrowSource
+from raylite.router.features.files.tables.arrow_batches import ArrowToSqliteConverter
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_batches import CsvSource
-from raylite.router.features.files.tables.formats import Format, choose_load_format, require_files_extra
+from raylite.router.features.files.tables.formats import (
+    Format,
+    choose_load_format,
+    require_optional_dependency,
+)
 from raylite.router.features.files.tables.json_batches import read_json_batches
 from raylite.router.features.files.tables.options import TableLoadOptions
 from raylite.router.features.files.tables.target import TargetTable
@@ -24,17 +28,17 @@ _PARQUET_MAGIC: Final = b"PAR1"
 _ZIP_MAGIC: Final = b"PK\x03\x04"
 _SAVE_AS_XLSX_ADVICE: Final = "Save it as .xlsx without a password, or as CSV."
 _UNPACK_ARCHIVE_ADVICE: Final = "Unpack it first. raylite reads plain and gzip files."
-_USE_IMPORT_INSTEAD_ADVICE: Final = (
+_USE_DATABASE_IMPORT_ADVICE: Final = (
     "Import it with `import_file`, or with `raylite import` without `--table`."
 )
 _UNSUPPORTED_FILE_SIGNATURES: Final = (
     ((b"\xd0\xcf\x11\xe0",), "an .xls file or an encrypted Excel workbook", _SAVE_AS_XLSX_ADVICE),
     ((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY", b"7z\xbc\xaf"), "compressed", _UNPACK_ARCHIVE_ADVICE),
-    ((b"SQLite format 3\0",), "a SQLite database", _USE_IMPORT_INSTEAD_ADVICE),
+    ((b"SQLite format 3\0",), "a SQLite database", _USE_DATABASE_IMPORT_ADVICE),
     (
         (b"PRAGMA ", b"BEGIN TRANSACTION;", b"CREATE TABLE ", b"INSERT INTO ", b"/* raylite"),
         "SQL",
-        _USE_IMPORT_INSTEAD_ADVICE,
+        _USE_DATABASE_IMPORT_ADVICE,
     ),
     ((b"ARROW1",), "an Arrow file", "Pass `pyarrow.feather.read_table(path)` to `load`."),
     (
@@ -64,7 +68,7 @@ class TableSourceReader:
         self, target: TargetTable, options: TableLoadOptions, report: Callable[[Step], None]
     ) -> None:
         self._target_table, self._options, self._on_progress = target, options, report
-        self._arrow_source = ArrowSource(target, options)
+        self._arrow_converter = ArrowToSqliteConverter(target, options)
         self.user_notes: list[str] = []
 
     def read_file(self, path: Path, name: str, scratch: Path) -> Iterator[ColumnBatch]:
@@ -87,7 +91,9 @@ class TableSourceReader:
                 f"{name} is a ZIP archive or a spreadsheet, not {found}",
                 "Unpack an archive first. For an Excel workbook, pass `kind='xlsx'` or `--format xlsx`.",
             )
-        self._check_options(found, f"a {found} file" if found is not Format.XLSX else "an xlsx file")
+        self._reject_inapplicable_options(
+            found, f"a {found} file" if found is not Format.XLSX else "an xlsx file"
+        )
         if found in (Format.PARQUET, Format.XLSX):
             read = self._read_parquet if found is Format.PARQUET else self._read_xlsx
             return read(path, name, lambda part: self._on_progress(Step("reading", int(part * size), size)))
@@ -104,16 +110,16 @@ class TableSourceReader:
 
     def read_in_memory_data(self, source: Any) -> Iterator[ColumnBatch]:
         """Return the rows of a pandas data frame or of Arrow data as batches."""
-        self._check_options(None, f"a {type(source).__name__}")
+        self._reject_inapplicable_options(None, f"a {type(source).__name__}")
         pandas = sys.modules.get("pandas")
         if pandas is not None and isinstance(source, pandas.DataFrame):
-            return self._yield_batches_and_collect_notes(self._arrow_source.batches_from_pandas(source))
+            return self._yield_then_collect_user_notes(self._arrow_converter.batches_from_pandas(source))
         if isinstance(source, pa.Table | pa.RecordBatch):
-            return self._yield_batches_and_collect_notes(
-                self._arrow_source.batches_from_stream(source.schema, [source], source.num_rows)
+            return self._yield_then_collect_user_notes(
+                self._arrow_converter.batches_from_arrow_stream(source.schema, [source], source.num_rows)
             )
         if hasattr(source, "__arrow_c_stream__"):
-            return self._yield_batches_and_collect_notes(_read_arrow_stream(source, self._arrow_source))
+            return self._yield_then_collect_user_notes(_read_arrow_stream(source, self._arrow_converter))
         is_dataset = type(source).__module__.startswith("ray.data")
         raise ParameterError(
             f"the source must be a path, a pandas DataFrame or Arrow data, not {type(source).__name__}",
@@ -126,23 +132,23 @@ class TableSourceReader:
         # Only this format needs the memory and time of the import.
         from raylite.router.features.files.tables.parquet_batches import ParquetFile  # noqa: PLC0415
 
-        return self._yield_batches_and_collect_notes(
-            ParquetFile(path, name, self._arrow_source, advance).read_batches()
+        return self._yield_then_collect_user_notes(
+            ParquetFile(path, name, self._arrow_converter, advance).read_batches()
         )
 
     def _read_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
-        require_files_extra("reading an Excel workbook", "openpyxl")
+        require_optional_dependency("reading an Excel workbook", "openpyxl")
         from raylite.router.features.files.tables.xlsx_batches import XlsxSource  # noqa: PLC0415 - as for Parquet
 
         return XlsxSource(path, name, self._target_table, self._options, self.user_notes).read_batches(
             advance
         )
 
-    def _yield_batches_and_collect_notes(self, batches: Iterator[ColumnBatch]) -> Iterator[ColumnBatch]:
+    def _yield_then_collect_user_notes(self, batches: Iterator[ColumnBatch]) -> Iterator[ColumnBatch]:
         yield from batches
-        self.user_notes += self._arrow_source.user_notes.values()
+        self.user_notes += self._arrow_converter.user_notes.values()
 
-    def _check_options(self, found: Format | None, what: str) -> None:
+    def _reject_inapplicable_options(self, found: Format | None, what: str) -> None:
         """Refuse an option that would have no effect on this source."""
         defaults = TableLoadOptions()
         for option, formats in _APPLICABLE_FORMATS_BY_OPTION.items():
@@ -150,12 +156,12 @@ class TableSourceReader:
                 raise ParameterError(f"the option `{option}` applies to {', '.join(formats)}, not to {what}")
 
 
-def _read_arrow_stream(source: Any, arrow: ArrowSource) -> Iterator[ColumnBatch]:
+def _read_arrow_stream(source: Any, arrow: ArrowToSqliteConverter) -> Iterator[ColumnBatch]:
     try:
         reader = (
             source if isinstance(source, pa.RecordBatchReader) else pa.RecordBatchReader.from_stream(source)
         )
-        yield from arrow.batches_from_stream(reader.schema, reader, None)
+        yield from arrow.batches_from_arrow_stream(reader.schema, reader, None)
     except (pa.ArrowException, OSError) as error:
         raise ParameterError(f"cannot read the Arrow stream: {str(error)[:200]!r}") from error
 

@@ -18,7 +18,7 @@ from raylite.router.features.files.tables.options import TableLoadOptions, Targe
 DESCRIBE_COLUMNS_SQL: Final = f"""
     SELECT name, type, dflt_value IS NOT NULL, hidden, name IN (
         SELECT c.name FROM pragma_index_list(?1) AS i, pragma_index_info(i.name) AS c
-        WHERE i.name GLOB '{vectors.VECTOR_OBJECT_PREFIX}*_anchor'
+        WHERE i.name GLOB '{vectors.VECTOR_SCHEMA_OBJECT_PREFIX}*_anchor'
     ) FROM pragma_table_xinfo(?1) WHERE hidden != 1"""
 _MAX_COLUMNS_IN_MESSAGE: Final = 12
 _SQLITE_AFFINITY_RULES: Final = (
@@ -27,7 +27,7 @@ _SQLITE_AFFINITY_RULES: Final = (
     (("BLOB",), ColumnType.BLOB),
     (("REAL", "FLOA", "DOUB"), ColumnType.REAL),
 )
-_TARGET_TYPE_PATTERNS: Final = (
+_DECLARED_TYPE_PATTERNS: Final = (
     (re.compile(r"(?<!PO)INT(?!ERVAL)"), TargetType.INTEGER),
     (re.compile(r"CHAR|CLOB|TEXT"), TargetType.TEXT),
     (re.compile(r"BLOB|BINARY|BYTEA"), TargetType.BLOB),
@@ -57,7 +57,7 @@ class Column(msgspec.Struct, frozen=True):
         if self.has_vector_index:
             return TargetType.VECTOR
         return next(
-            (kind for pattern, kind in _TARGET_TYPE_PATTERNS if pattern.search(self.declared_type.upper())),
+            (kind for pattern, kind in _DECLARED_TYPE_PATTERNS if pattern.search(self.declared_type.upper())),
             None,
         )
 
@@ -91,7 +91,7 @@ class TargetTable:
         """Return the column of this name, or None if there is none."""
         return self.columns.get(casefold_identifier(name))
 
-    def target_type_for(self, name: str, options: TableLoadOptions) -> TargetType | None:
+    def target_type_for_column(self, name: str, options: TableLoadOptions) -> TargetType | None:
         """Return the type that a source column must be converted to, or None if it is inferred from the values."""
         column = self.column(name)
         return options.requested_column_type(name) or (column.target_type if column else None)
@@ -111,7 +111,7 @@ class TargetTable:
 
 def check_table_name(table: object) -> None:
     """Raise `ParameterError` unless `table` is a valid table name."""
-    if not isinstance(table, str) or not table or not _is_identifier(table):
+    if not isinstance(table, str) or not table or not _is_valid_unicode_without_nul(table):
         raise ParameterError(f"the table's name must be non-empty text without NUL characters, not {table!r}")
 
 
@@ -128,7 +128,7 @@ def check_column_names(names: Sequence[str]) -> None:
     check_column_count(len(names))
     seen: set[bytes] = set()
     for name in names:
-        if not _is_identifier(name):
+        if not _is_valid_unicode_without_nul(name):
             raise ParameterError(
                 f"the column name {quote_excerpt(name)} has a NUL character or is not valid Unicode"
             )
@@ -147,5 +147,5 @@ def format_name_list(names: Sequence[str]) -> str:
     )
 
 
-def _is_identifier(name: str) -> bool:
+def _is_valid_unicode_without_nul(name: str) -> bool:
     return "\0" not in name and not any("\ud800" <= one <= "\udfff" for one in name)

@@ -16,7 +16,7 @@ from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, deco
 
 _READ_BLOCK_BYTES: Final = 1 << 20
 _FORMAT_DETECTION_BYTES: Final = 4096
-_ALLOWED_EMPTY_ROWS: Final = 1 << 21
+_BASE_EMPTY_ROW_LIMIT: Final = 1 << 21
 """The number of empty rows that are allowed in any file: twice the maximum number of rows of an Excel sheet."""
 _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -35,7 +35,9 @@ _MISREAD_AS_CP1252_PATTERN: Final = re.compile(
 """Character sequences that appear when text in another encoding is read as Windows-1252."""
 _UTF8_MULTIBYTE_PATTERN: Final = re.compile(rb"[\xc2-\xc5][\x80-\xbf]|\xe2\x80[\x80-\xbf]")
 """Matches UTF-8 sequences for Latin letters and punctuation, which are very unlikely in Windows-1252 text."""
-_ENCODING_ADVICE: Final = "Save the file as UTF-8, or name its encoding with `encoding=` or `--encoding`."
+_ENCODING_ERROR_ADVICE: Final = (
+    "Save the file as UTF-8, or name its encoding with `encoding=` or `--encoding`."
+)
 
 
 class TextFile:
@@ -52,7 +54,7 @@ class TextFile:
 
     def read_first_bytes(self) -> bytes:
         """Return the first bytes, decompressed."""
-        with self._open_bytes() as file:
+        with self._open_decompressed_stream() as file:
             return file.read(_FORMAT_DETECTION_BYTES)
 
     def choose_encoding(self, given: str | None, notes: list[str]) -> None:
@@ -79,13 +81,16 @@ class TextFile:
     def open(self) -> Generator[TextIO]:
         """Open the file as a decoded, decompressed text stream. Line ends are not translated."""
         try:
-            with self._open_bytes() as file, io.TextIOWrapper(file, self._encoding, newline="") as text:
+            with (
+                self._open_decompressed_stream() as file,
+                io.TextIOWrapper(file, self._encoding, newline="") as text,
+            ):
                 yield text
         except UnicodeError as error:
             line = self._first_undecodable_line(self._encoding)
             encoding = self._encoding.removesuffix("-sig")
             raise ParameterError(
-                f"line {line} of {self.name} is not valid {encoding} text", _ENCODING_ADVICE
+                f"line {line} of {self.name} is not valid {encoding} text", _ENCODING_ERROR_ADVICE
             ) from error
 
     def report_progress(self) -> None:
@@ -94,7 +99,7 @@ class TextFile:
             self._on_progress(self._raw_file.tell())
 
     @contextlib.contextmanager
-    def _open_bytes(self) -> Generator[BinaryIO]:
+    def _open_decompressed_stream(self) -> Generator[BinaryIO]:
         try:
             with self.path.open("rb") as raw:
                 self._raw_file = raw
@@ -107,7 +112,7 @@ class TextFile:
     def _first_undecodable_line(self, encoding: str) -> int:
         """Return the number of the first line that the encoding cannot decode, or 0 if there is none."""
         decoder, line = codecs.getincrementaldecoder(encoding)(), 1
-        with self._open_bytes() as file:
+        with self._open_decompressed_stream() as file:
             while True:
                 block = file.read(_READ_BLOCK_BYTES)
                 try:
@@ -122,7 +127,7 @@ class TextFile:
 
     def _check_plausible_cp1252(self, line: int) -> None:
         """Raise an error unless the whole file is plausible as text in the Windows-1252 encoding."""
-        with self._open_bytes() as file:
+        with self._open_decompressed_stream() as file:
             while block := file.read(_READ_BLOCK_BYTES):
                 self._on_progress(0)
                 if block.isascii():
@@ -131,8 +136,8 @@ class TextFile:
                     block.decode("cp1252", "replace")
                 ) or _UTF8_MULTIBYTE_PATTERN.search(block):
                     raise ParameterError(
-                        f"line {line} of {self.name} is not UTF-8 text{_encoding_hint(block)}",
-                        _ENCODING_ADVICE,
+                        f"line {line} of {self.name} is not UTF-8 text{_encoding_guess_for_error(block)}",
+                        _ENCODING_ERROR_ADVICE,
                     )
 
 
@@ -141,13 +146,13 @@ def check_empty_row_limit(name: str, empty: int, rows: int) -> None:
 
     Empty rows compress so well that a small file could take hours to read.
     """
-    if empty > (allowed := _ALLOWED_EMPTY_ROWS + 2 * rows):
+    if empty > (allowed := _BASE_EMPTY_ROW_LIMIT + 2 * rows):
         raise LimitExceeded(
             f"the number of empty rows in {name}", empty, allowed, "rows", "Remove the empty rows."
         )
 
 
-def _encoding_hint(block: bytes) -> str:
+def _encoding_guess_for_error(block: bytes) -> str:
     """Return advice for an error message that suggests the file's encoding.
 
     A guess from a few words is often wrong, so raylite never acts on it.

@@ -10,18 +10,18 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded
 from raylite.policies.features.table_load import CHUNK_LENGTH_FIELD_BYTES, TableLoad
 
 
-def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None]) -> None:
+def append_row_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None]) -> None:
     """Append encoded chunks of rows to the file that will be uploaded to the primary.
 
     `check` is called after each chunk, and may raise to stop the load.
     """
-    with translate_file_errors(path), path.open("ab") as file:
+    with translate_temp_file_os_errors(path), path.open("ab") as file:
         for chunk in chunks:
             file.writelines((len(chunk).to_bytes(CHUNK_LENGTH_FIELD_BYTES), chunk))
             if file.tell() > limits.TRANSFER_BYTES:
@@ -30,8 +30,8 @@ def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None])
             check()
 
 
-def write_trailer(path: Path, load: TableLoad) -> None:
+def append_table_metadata_trailer(path: Path, load: TableLoad) -> None:
     """Complete the upload file by appending the `TableLoad`, which names the target table and its columns."""
     encoded = msgspec.msgpack.encode(load)
-    with translate_file_errors(path), path.open("ab") as file:
+    with translate_temp_file_os_errors(path), path.open("ab") as file:
         file.writelines((encoded, len(encoded).to_bytes(CHUNK_LENGTH_FIELD_BYTES)))

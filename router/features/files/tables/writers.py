@@ -67,7 +67,7 @@ class JsonWriter:
 
     def __init__(self, file: BinaryIO, columns: Sequence[str], *, as_lines: bool) -> None:
         self._file, self._columns, self._is_json_lines = file, columns, as_lines
-        self._has_rows = False
+        self._has_written_rows = False
 
     def write(self, rows: Rows) -> None:
         """Write one JSON object for each row."""
@@ -75,14 +75,14 @@ class JsonWriter:
         if self._is_json_lines:
             self._file.write(msgspec.json.Encoder().encode_lines(objects))
         elif objects:
-            self._file.write(b",\n" if self._has_rows else b"[\n")
+            self._file.write(b",\n" if self._has_written_rows else b"[\n")
             self._file.write(b",\n".join(map(msgspec.json.encode, objects)))
-            self._has_rows = True
+            self._has_written_rows = True
 
     def finish(self, check: Callable[[], None]) -> None:
         """Write the end of the JSON array, if the file is one."""
         if not self._is_json_lines:
-            self._file.write(b"\n]\n" if self._has_rows else b"[]\n")
+            self._file.write(b"\n]\n" if self._has_written_rows else b"[]\n")
 
 
 def _to_json_value(value: Value) -> object:
@@ -102,7 +102,7 @@ class ParquetWriter:
     """
 
     def __init__(self, file: BinaryIO, columns: dict[str, ColumnType], spool: BinaryIO) -> None:
-        self._file, self._columns, self._spool_file = file, columns, spool
+        self._file, self._columns, self._buffered_rows_temp_file = file, columns, spool
         self._value_kinds_by_column = dict.fromkeys(columns, ValueKinds.NONE)
 
     def write(self, rows: Rows) -> None:
@@ -122,7 +122,7 @@ class ParquetWriter:
                     "Export a view that uses CAST, or export as CSV or JSON.",
                 )
         encoded = msgspec.msgpack.encode(columns)
-        self._spool_file.writelines((len(encoded).to_bytes(CHUNK_LENGTH_FIELD_BYTES), encoded))
+        self._buffered_rows_temp_file.writelines((len(encoded).to_bytes(CHUNK_LENGTH_FIELD_BYTES), encoded))
 
     def finish(self, check: Callable[[], None]) -> None:
         """Choose each column's type, and write the spooled rows as Parquet."""
@@ -137,15 +137,17 @@ class ParquetWriter:
             for name, declared in self._columns.items()
         }
         schema = pa.schema([(name, types.get(kind, pa.string())) for name, kind in chosen.items()])
-        end = self._spool_file.tell()
-        self._spool_file.seek(0)
+        end = self._buffered_rows_temp_file.tell()
+        self._buffered_rows_temp_file.seek(0)
         with pyarrow.parquet.ParquetWriter(self._file, schema) as writer:
-            while self._spool_file.tell() < end:
-                group, group_end = [], min(end, self._spool_file.tell() + _ROW_GROUP_BYTES)
-                while self._spool_file.tell() < group_end:
+            while self._buffered_rows_temp_file.tell() < end:
+                group, group_end = [], min(end, self._buffered_rows_temp_file.tell() + _ROW_GROUP_BYTES)
+                while self._buffered_rows_temp_file.tell() < group_end:
                     check()
-                    length = int.from_bytes(self._spool_file.read(CHUNK_LENGTH_FIELD_BYTES))
+                    length = int.from_bytes(self._buffered_rows_temp_file.read(CHUNK_LENGTH_FIELD_BYTES))
                     group.append(
-                        pa.record_batch(msgspec.msgpack.decode(self._spool_file.read(length)), schema=schema)
+                        pa.record_batch(
+                            msgspec.msgpack.decode(self._buffered_rows_temp_file.read(length)), schema=schema
+                        )
                     )
                 writer.write_table(pa.Table.from_batches(group))

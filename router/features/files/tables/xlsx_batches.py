@@ -23,7 +23,7 @@ from raylite.policies.query import Value
 from raylite.router.features.files.tables import csv_header, csv_layout
 from raylite.router.features.files.tables.batches import (
     INT64_RANGE,
-    MAX_EXACT_INTEGER,
+    MAX_INTEGER_EXACT_AS_REAL,
     ColumnBatch,
     ColumnValues,
 )
@@ -45,8 +45,8 @@ _EXCEL_1900_LEAP_DAY_SERIAL: Final = 60
 _NUMBER_FORMAT_LITERALS_PATTERN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
 _ZERO_PADDED_FORMAT_PATTERN: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
 _NUMERIC_TEXT_PATTERN: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
-_SEPARATORS_TO_SPACES: Final = str.maketrans("\t\r\n\0", "    ")
-_NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC, TargetType.BOOLEAN)
+_TSV_SEPARATORS_TO_SPACES: Final = str.maketrans("\t\r\n\0", "    ")
+_NUMERIC_COLUMN_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC, TargetType.BOOLEAN)
 
 
 class _NumberFormatKind(enum.Enum):
@@ -72,14 +72,14 @@ class XlsxSource:
     def __init__(
         self, path: Path, name: str, target: TargetTable, options: TableLoadOptions, notes: list[str]
     ) -> None:
-        self._path, self._file_name, self._target_table, self._options, self._user_notes = (
+        self._path, self._file_name, self._target_table, self._load_options, self._user_notes = (
             path,
             name,
             target,
             options,
             notes,
         )
-        self._keys_of_added_user_notes: set[tuple[str, str]] = set()
+        self._warned_column_problems: set[tuple[str, str]] = set()
 
     def read_batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         """Yield the sheet's rows as batches.
@@ -89,7 +89,7 @@ class XlsxSource:
         with open_workbook(self._path, self._file_name, advance) as self._workbook:
             sheet = self._choose_sheet()
             with contextlib.closing(self._workbook.rows(sheet)) as all_rows:
-                rows = (one for one in all_rows if one[0].row > (self._options.skip_lines or 0))
+                rows = (one for one in all_rows if one[0].row > (self._load_options.skip_lines or 0))
                 sample = list(itertools.islice(rows, _HEADER_DETECTION_ROWS))
                 names, top = self._detect_columns(sample, sheet)
                 body = itertools.chain((one for one in sample if one[0].row >= top), rows)
@@ -97,7 +97,7 @@ class XlsxSource:
         self._warn_about_merged_and_hidden_cells(sheet, names, top)
 
     def _choose_sheet(self) -> Sheet:
-        sheets, chosen = self._workbook.sheets, self._options.sheet
+        sheets, chosen = self._workbook.sheets, self._load_options.sheet
         advice = "Name one with `sheet=` or `--sheet`."
         if chosen is not None:
             if found := [one for one in sheets if one.name.casefold() == chosen.casefold()]:
@@ -106,7 +106,7 @@ class XlsxSource:
             raise ParameterError(
                 f"{self._file_name} has no sheet {quote_excerpt(chosen)}; its sheets are {names}", advice
             )
-        filled = [one for one in sheets if len(sheets) == 1 or self._has_cells(one)]
+        filled = [one for one in sheets if len(sheets) == 1 or self._sheet_has_data(one)]
         visible = [one for one in filled if not one.is_hidden] or filled
         if not visible:
             raise ParameterError(
@@ -121,7 +121,7 @@ class XlsxSource:
             )
         return visible[0]
 
-    def _has_cells(self, sheet: Sheet) -> bool:
+    def _sheet_has_data(self, sheet: Sheet) -> bool:
         with contextlib.closing(self._workbook.rows(sheet)) as rows:
             try:
                 return any(rows)
@@ -130,21 +130,23 @@ class XlsxSource:
 
     def _detect_columns(self, sample: Sequence[Sequence[Cell]], sheet: Sheet) -> tuple[dict[int, str], int]:
         """Return the name of each column by its number, and the number of the first row below the header."""
-        options = msgspec.structs.replace(self._options, delimiter="\t", quotes=False)
+        options = msgspec.structs.replace(self._load_options, delimiter="\t", quotes=False)
         texts = {row[0].row: {one.column: self._cell_text(one) for one in row} for row in sample}
         texts = {number: row for number, row in texts.items() if any(map(str.strip, row.values()))}
         if not texts:
             raise ParameterError(
                 f"there is nothing to load, because sheet {quote_excerpt(sheet.name)} has no header or rows"
             )
-        top = _detect_layout(texts, options, self._target_table).preamble_line_count + 1
+        top = _detect_header_and_columns(texts, options, self._target_table).preamble_line_count + 1
         if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
             self._user_notes.append(
                 f"The table starts in row {top}. The text above it was skipped: {quote_excerpt(title)}."
             )
         # Without its title, the table may start further to the right.
         table = {number: row for number, row in texts.items() if number >= top}
-        layout = _detect_layout(table, msgspec.structs.replace(options, skip_lines=0), self._target_table)
+        layout = _detect_header_and_columns(
+            table, msgspec.structs.replace(options, skip_lines=0), self._target_table
+        )
         numbers = _used_column_numbers(table)
         if options.header:
             header = [table[top].get(one, "") for one in numbers]
@@ -173,7 +175,8 @@ class XlsxSource:
         self, rows: Iterable[Sequence[Cell]], names: dict[int, str]
     ) -> Iterator[ColumnBatch]:
         wanted = {
-            number: self._target_table.target_type_for(name, self._options) for number, name in names.items()
+            number: self._target_table.target_type_for_column(name, self._load_options)
+            for number, name in names.items()
         }
         block, size, last = list[dict[int, Value]](), 0, dict[int, Value]()
         for row in rows:
@@ -193,68 +196,70 @@ class XlsxSource:
             size += sum(len(one) for one in last.values() if type(one) is str)
             if (
                 size >= limits.TABLE_LOAD_CHUNK_BYTES
-                or len(block) * len(names) >= limits.TABLE_LOAD_CHUNK_VALUES
+                or len(block) * len(names) >= limits.MAX_VALUES_PER_TABLE_LOAD_CHUNK
             ):
-                yield _build_batch(block, names)
+                yield _rows_to_column_batch(block, names)
                 block, size = [], 0
-        yield _build_batch(block, names)
+        yield _rows_to_column_batch(block, names)
         self._user_notes += csv_header.warnings_about_totals_row([str(last.get(one, "")) for one in names])
 
     def _convert_cell(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
         value = cell.value
         if cell.is_formula and self._workbook.needs_recalculation:
-            self._add_user_note(
+            self._warn_once_about_column(
                 cell, name, "has formulas whose saved results may be outdated or placeholders"
             )
         if cell.is_error:
-            self._add_user_note(cell, name, "has NULL in place of errors", value)
+            self._warn_once_about_column(cell, name, "has NULL in place of errors", value)
             return None
         if isinstance(value, str):
-            if (name, "date") not in self._keys_of_added_user_notes and (
+            if (name, "date") not in self._warned_column_problems and (
                 note := non_iso_date_warning(name, value)
             ):
-                self._keys_of_added_user_notes.add((name, "date"))
+                self._warned_column_problems.add((name, "date"))
                 self._user_notes.append(note)
             if wanted is None and _NUMERIC_TEXT_PATTERN.fullmatch(value):
-                self._add_user_note(cell, name, "has text that looks like a number, which stays text", value)
+                self._warn_once_about_column(
+                    cell, name, "has text that looks like a number, which stays text", value
+                )
             return value
         if isinstance(value, bool):
             return str(value).upper() if wanted is TargetType.TEXT else int(value)
         if isinstance(value, dt.timedelta):
-            self._add_user_note(cell, name, "has durations, which were stored in seconds")
+            self._warn_once_about_column(cell, name, "has durations, which were stored in seconds")
             return value.total_seconds()
         if isinstance(value, dt.date | dt.time):
-            return _format_iso(value, _classify_number_format(cell.number_format))
+            return _format_iso_date_or_time(value, _classify_number_format(cell.number_format))
         return self._convert_numeric_cell(cell, name, wanted)
 
     def _convert_numeric_cell(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
         """Return a numeric cell as a number, or as the date, time or text that its format displays."""
         value: float = cell.value
         form = _classify_number_format(cell.number_format)
-        if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_EXACT_INTEGER:
+        if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_INTEGER_EXACT_AS_REAL:
             value = int(value)
         if isinstance(value, int) and value not in INT64_RANGE:
-            self._add_user_note(cell, name, "has integers beyond 64 bits, which were read as text")
+            self._warn_once_about_column(cell, name, "has integers beyond 64 bits, which were read as text")
             return str(value)
         if form is _NumberFormatKind.DURATION:
-            self._add_user_note(cell, name, "has durations, which were stored in seconds")
+            self._warn_once_about_column(cell, name, "has durations, which were stored in seconds")
             return round(value * 86_400.0, 3)
         if form in (_NumberFormatKind.DATE, _NumberFormatKind.TIME):
             if (text := self._serial_date_to_iso(value, form)) is not None:
                 return text
-            self._add_user_note(
+            self._warn_once_about_column(
                 cell, name, "has numbers in a date's format that are no dates, and stay numbers", value
             )
         elif form is _NumberFormatKind.PERCENT:
-            self._add_user_note(cell, name, "has percentages, which were stored as fractions", value)
+            self._warn_once_about_column(cell, name, "has percentages, which were stored as fractions", value)
         elif (
             form is _NumberFormatKind.ZERO_PADDED
             and isinstance(value, int)
             and value >= 0
-            and wanted not in _NUMERIC_TYPES
+            and wanted not in _NUMERIC_COLUMN_TYPES
         ):
             text = _format_zero_padded(value, cell.number_format)
-            self._add_user_note(
+            self._warn_once_about_column(
                 cell, name, "has numbers in a format with leading zeros, which were stored as text", text
             )
             return text
@@ -270,12 +275,16 @@ class XlsxSource:
         except (OverflowError, ValueError):
             return None
         if isinstance(moment, dt.time) and form is _NumberFormatKind.DATE:
-            return None if epoch == WINDOWS_EPOCH else _format_iso(dt.datetime.combine(epoch, moment), form)
-        return _format_iso(moment, form)
+            return (
+                None
+                if epoch == WINDOWS_EPOCH
+                else _format_iso_date_or_time(dt.datetime.combine(epoch, moment), form)
+            )
+        return _format_iso_date_or_time(moment, form)
 
-    def _add_user_note(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
-        if (name, text) not in self._keys_of_added_user_notes:
-            self._keys_of_added_user_notes.add((name, text))
+    def _warn_once_about_column(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
+        if (name, text) not in self._warned_column_problems:
+            self._warned_column_problems.add((name, text))
             value = "" if example is None else f"{quote_excerpt(str(example))} in "
             self._user_notes.append(
                 f"Column {quote_excerpt(name)} {text}, such as {value}cell {cell.reference}."
@@ -301,21 +310,21 @@ def _used_column_numbers(rows: dict[int, dict[int, str]]) -> range:
     return range(min(used), max(used) + 1)
 
 
-def _detect_layout(
+def _detect_header_and_columns(
     rows: dict[int, dict[int, str]], options: TableLoadOptions, target: TargetTable
 ) -> CsvLayout:
     """Detect the header row and the columns of a sheet, by applying CSV layout detection to its rows as TSV."""
     numbers, lines = _used_column_numbers(rows), ["\n"] * max(rows)
     for number, row in rows.items():
         cells = (
-            row.get(one, "").strip()[:_MAX_SAMPLED_CELL_CHARACTERS].translate(_SEPARATORS_TO_SPACES)
+            row.get(one, "").strip()[:_MAX_SAMPLED_CELL_CHARACTERS].translate(_TSV_SEPARATORS_TO_SPACES)
             for one in numbers
         )
         lines[number - 1] = "\t".join(cells) + "\n"
     return csv_layout.detect_layout(lines, 0, options, "\t", target)
 
 
-def _build_batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> ColumnBatch:
+def _rows_to_column_batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> ColumnBatch:
     return {
         name: ColumnValues.from_values([row.get(number) for row in rows]) for number, name in names.items()
     }
@@ -341,7 +350,7 @@ def _format_zero_padded(number: int, number_format: str) -> str:
     return "".join(digits) + text
 
 
-def _format_iso(moment: dt.date | dt.time, form: _NumberFormatKind) -> str:
+def _format_iso_date_or_time(moment: dt.date | dt.time, form: _NumberFormatKind) -> str:
     """Format a date or time for SQLite's date functions. A time of day is kept even if the cell's format hides it."""
     if isinstance(moment, dt.datetime) and form is _NumberFormatKind.DATE and moment.time() == dt.time():
         return str(moment.date())

@@ -34,9 +34,9 @@ _MAX_XML_ELEMENT_BYTES: Final = 8 << 20
 A cell has 32,767 characters at most.
 """
 _MAX_SHEET_ROWS: Final = 1 << 20
-_ASIAN_DATE_FORMATS: Final = dict.fromkeys((*range(27, 37), *range(50, 59)), "yyyy-mm-dd") | dict.fromkeys(
-    (32, 33), "h:mm:ss"
-)
+_EAST_ASIAN_DATE_FORMAT_BY_ID: Final = dict.fromkeys(
+    (*range(27, 37), *range(50, 59)), "yyyy-mm-dd"
+) | dict.fromkeys((32, 33), "h:mm:ss")
 """Excel's built-in date and time formats that depend on the locale. openpyxl mistakes them for number formats."""
 _RECALCULATE_ON_LOAD_PATTERN: Final = re.compile(rb"""fullCalcOnLoad=["'](?:1|true)""")
 _MALFORMED_WORKBOOK_ERRORS: Final = (
@@ -87,7 +87,7 @@ def open_workbook(path: Path, name: str, advance: Callable[[float], None]) -> Ge
     `advance` receives the fraction that was read of the current XML file in the archive, and may raise.
     """
     with contextlib.ExitStack() as stack:
-        with _translating_read_errors(name):
+        with _translate_workbook_errors(name):
             workbook = Workbook(stack.enter_context(path.open("rb")), name, advance)
         yield workbook
 
@@ -103,7 +103,7 @@ class Workbook:
     def __init__(self, file: BinaryIO, name: str, advance: Callable[[float], None]) -> None:
         self._file_name, self._on_progress = name, advance
         reader: Any = ExcelReader(file, read_only=True, data_only=True, keep_links=False)
-        self._archive: zipfile.ZipFile = reader.archive
+        self._zip_file: zipfile.ZipFile = reader.archive
         if ARC_CONTENT_TYPES not in reader.valid_files or "xl/workbook.bin" in reader.valid_files:
             raise ParameterError(
                 f"{name} is a ZIP archive, but not an .xlsx workbook", _SAVE_AS_XLSX_OR_CSV_ADVICE
@@ -119,7 +119,7 @@ class Workbook:
         reader.read_workbook()
         self.date_epoch = reader.wb.epoch
         self.needs_recalculation = bool(
-            _RECALCULATE_ON_LOAD_PATTERN.search(self._archive.read(reader.parser.workbook_part_name))
+            _RECALCULATE_ON_LOAD_PATTERN.search(self._zip_file.read(reader.parser.workbook_part_name))
         )
         self.sheets = [
             Sheet(sheet.name, link.target, sheet.state != "visible")
@@ -140,7 +140,7 @@ class Workbook:
         """Yield the non-blank cells of each row of a sheet, skipping empty rows."""
         parser: Any = WorkSheetParser(None, self._shared_string_table, data_only=True)  # type: ignore[arg-type]
         last, sheet.hidden_row_count = 0, 0
-        with _translating_read_errors(self._file_name):
+        with _translate_workbook_errors(self._file_name):
             for _, element in self._stream_xml_elements(
                 sheet.path_in_archive, limits.TRANSFER_BYTES, depth=3
             ):
@@ -164,7 +164,7 @@ class Workbook:
         value, style, stored_type = parsed["value"], parsed["style_id"] or 0, element.get("t")
         is_formula = element.find(f"{_SHEET_XML_NAMESPACE}f") is not None
         if isinstance(value, str) and stored_type != "s":
-            value = _unescape_text(value)
+            value = _decode_excel_escapes(value)
         number_format = (
             self._number_format_by_style[style] if style < len(self._number_format_by_style) else ""
         )
@@ -180,7 +180,7 @@ class Workbook:
 
     def _read_number_formats(self) -> list[str]:
         """Return the number format of each cell style."""
-        codes, used = BUILTIN_FORMATS | _ASIAN_DATE_FORMATS, []
+        codes, used = BUILTIN_FORMATS | _EAST_ASIAN_DATE_FORMAT_BY_ID, []
         for parent, element in self._stream_xml_elements(
             ARC_STYLE, limits.MAX_EXCEL_SHARED_STRINGS_BYTES, depth=3
         ):
@@ -193,7 +193,7 @@ class Workbook:
     def _read_shared_strings(self, part: str) -> list[str]:
         """Return the workbook's shared strings, without their formatting and their phonetic guides."""
         return [
-            _unescape_text(
+            _decode_excel_escapes(
                 "".join(
                     one.text or ""
                     for one in (
@@ -216,7 +216,7 @@ class Workbook:
         size = self._check_uncompressed_size(part, limit_bytes)
         parser: Any = XMLPullParser(("start", "end"))
         parents, held_bytes = list[Element](), 0
-        with self._archive.open(part) as file:
+        with self._zip_file.open(part) as file:
             while block := file.read(_READ_BLOCK_BYTES):
                 self._on_progress(file.tell() / size)
                 if not parents and b"<!DOCTYPE" in block:
@@ -246,7 +246,7 @@ class Workbook:
 
         The declared size can be trusted, because `zipfile` reads no more than that.
         """
-        info = self._archive.getinfo(part)
+        info = self._zip_file.getinfo(part)
         limit_bytes = min(
             limit_bytes, max(_MAX_XML_ELEMENT_BYTES, limits.MAX_EXCEL_COMPRESSION_RATIO * info.compress_size)
         )
@@ -256,7 +256,7 @@ class Workbook:
         return info.file_size
 
 
-def _unescape_text(text: str) -> str:
+def _decode_excel_escapes(text: str) -> str:
     """Decode Excel's escapes, such as `_x000D_`. Two escapes can form a UTF-16 surrogate pair."""
     if "_x" not in text:
         return text
@@ -264,7 +264,7 @@ def _unescape_text(text: str) -> str:
 
 
 @contextlib.contextmanager
-def _translating_read_errors(name: str) -> Generator[None]:
+def _translate_workbook_errors(name: str) -> Generator[None]:
     try:
         yield
     except Error:

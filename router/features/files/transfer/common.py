@@ -26,7 +26,7 @@ _MAX_TRANSFER_RESTARTS: Final = 8
 
 Each move or failover of the database's primary causes one restart.
 """
-_RETRY_BACKOFF: Final = Backoff(0.02, 1.0)
+_TRANSFER_RESTART_BACKOFF: Final = Backoff(0.02, 1.0)
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -139,7 +139,9 @@ async def run_transfer_with_restarts(
     for failures in range(_MAX_TRANSFER_RESTARTS):
         with contextlib.suppress(Unreachable, NotPrimary, NoQuorum):
             return await transfer()
-        await asyncio.sleep(_RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random()))
+        await asyncio.sleep(
+            _TRANSFER_RESTART_BACKOFF.delay_seconds(failures, machine.current_machine.random())
+        )
         stop.raise_if_cancelled_or_expired()
         seconds = min(stop.seconds_left, router.config.query_seconds)
         reply = await router.run_query(
@@ -163,7 +165,7 @@ async def close_transfer_on_exit(peer: TransferRequestSender, transfer: str) -> 
             await asyncio.shield(request)
 
 
-async def run_in_parallel(jobs: Iterable[Coroutine[object, object, None]]) -> None:
+async def run_with_bounded_concurrency(jobs: Iterable[Coroutine[object, object, None]]) -> None:
     """Run the jobs a few at a time, starting them in order. The first failure cancels the others."""
     running: set[asyncio.Task[None]] = set()
     loop = asyncio.get_running_loop()
@@ -171,16 +173,16 @@ async def run_in_parallel(jobs: Iterable[Coroutine[object, object, None]]) -> No
         for job in jobs:
             running.add(loop.create_task(job))
             if len(running) >= limits.MAX_TRANSFER_PARTS_IN_FLIGHT:
-                running = await _wait_for_first_task(running)
+                running = await _wait_for_any_task_to_end(running)
         while running:
-            running = await _wait_for_first_task(running)
+            running = await _wait_for_any_task_to_end(running)
     finally:
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
 
 
-async def _wait_for_first_task(running: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
+async def _wait_for_any_task_to_end(running: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
     """Wait until a task ends, and return the others. If the task failed, cancel them and raise its error."""
     done, waiting = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     try:

@@ -17,14 +17,14 @@ from typing import Final, NamedTuple
 import apsw
 import msgspec
 
-from raylite.actors.features.files.functions import register_schema_sql_functions
+from raylite.actors.features.files.functions import register_functions_used_in_schemas
 from raylite.actors.features.vectors.files import remove_vector_indexes
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.errors import translate_error
 from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
 from raylite.policies.features.vectors import (
-    CREATE_REQUESTS_TABLE_SQL,
-    INDEX_REQUESTS_TABLE,
+    INDEX_DDL_REQUESTS_SCHEMA_SQL,
+    INDEX_DDL_REQUESTS_TABLE,
     VectorIndexRequest,
 )
 from raylite.policies.query import Value
@@ -32,23 +32,23 @@ from raylite.policies.sql.tokens import TokenKind, quote_identifier, tokens_of_k
 from raylite.router.features.files.transfer.formats import DumpSelection
 from raylite.router.features.files.transfer.literals import sql_literal, text_literal
 
-_TABLES_SQL: Final = (
+_TABLE_DEFINITIONS_SQL: Final = (
     "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
 )
-_TABLE_KINDS_SQL: Final = "SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main'"
+_PRAGMA_TABLE_LIST_SQL: Final = "SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main'"
 _INDEXES_TRIGGERS_VIEWS_SQL: Final = (
     "SELECT tbl_name, sql FROM sqlite_schema WHERE sql NOT NULL "
     "AND type IN ('index', 'trigger', 'view') ORDER BY type COLLATE NOCASE DESC, rowid"
 )
-_SEQUENCE_TABLE: Final = "sqlite_sequence"
-_STATISTICS_TABLE: Final = "sqlite_stat1"
+_SQLITE_SEQUENCE_TABLE: Final = "sqlite_sequence"
+_SQLITE_STAT1_TABLE: Final = "sqlite_stat1"
 """The only statistics table that is dumped. The others exist only in some builds of SQLite."""
 _CREATE_UNIQUE_INDEX_PREFIX: Final = "CREATE UNIQUE INDEX"
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 
 
-class _Table(NamedTuple):
+class _DumpedTable(NamedTuple):
     """A table to include in an SQL dump. `kind` is `table`, `virtual` or `shadow`."""
 
     name: str
@@ -57,7 +57,7 @@ class _Table(NamedTuple):
     has_rowid: bool
 
     @property
-    def owning_table_name(self) -> str:
+    def shadow_owner_or_own_name(self) -> str:
         """The name of the virtual table that owns this shadow table, or else this table's own name."""
         return self.name.rpartition("_")[0] if self.kind == "shadow" else self.name
 
@@ -81,7 +81,7 @@ def dump_database(
     opened = apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READWRITE)
     connection = typed_connection(opened)
     try:
-        register_schema_sql_functions(opened)
+        register_functions_used_in_schemas(opened)
         connection.set_progress_handler(should_stop, _VM_STEPS_PER_PROGRESS_CALLBACK)
         indexes = remove_vector_indexes(connection) or []
         yield from _dump_statements(connection, selection)
@@ -99,7 +99,7 @@ def _dump_statements(connection: Connection, selection: DumpSelection) -> Iterat
     stored = [one for one in tables if one.kind != "virtual"]
     virtual = [one for one in tables if one.kind == "virtual"]
     others = [
-        _with_semicolon(str(sql))
+        _terminate_with_semicolon(str(sql))
         for table, sql in connection.execute(_INDEXES_TRIGGERS_VIEWS_SQL)
         if selection.includes_schema and selection.includes_table(str(table))
     ]
@@ -127,22 +127,25 @@ def _dump_statements(connection: Connection, selection: DumpSelection) -> Iterat
     yield from (one for one in others if not one.startswith(_CREATE_UNIQUE_INDEX_PREFIX))
 
 
-def _selected_tables(connection: Connection, selection: DumpSelection) -> list[_Table]:
+def _selected_tables(connection: Connection, selection: DumpSelection) -> list[_DumpedTable]:
     kinds = {
         name: (str(kind), not without_rowid)
-        for name, kind, without_rowid in connection.execute(_TABLE_KINDS_SQL)
+        for name, kind, without_rowid in connection.execute(_PRAGMA_TABLE_LIST_SQL)
     }
-    tables = [_Table(str(name), str(sql), *kinds[name]) for name, sql in connection.execute(_TABLES_SQL)]
+    tables = [
+        _DumpedTable(str(name), str(sql), *kinds[name])
+        for name, sql in connection.execute(_TABLE_DEFINITIONS_SQL)
+    ]
     known = {one.name.lower() for one in tables}
     if missing := sorted(one for one in selection.tables if one.lower() not in known):
         raise ParameterError(f"there is no table {missing[0]!r} to export")
     selected = []
     for table in tables:
         if table.name.startswith("sqlite_") and not (
-            table.name == _STATISTICS_TABLE and selection.includes_schema
+            table.name == _SQLITE_STAT1_TABLE and selection.includes_schema
         ):
             continue
-        if table.kind == "shadow" and selection.includes_table(table.owning_table_name):
+        if table.kind == "shadow" and selection.includes_table(table.shadow_owner_or_own_name):
             if selection.includes_rows:  # otherwise CREATE VIRTUAL TABLE creates it
                 selected.append(table)
         elif selection.includes_table(table.name):
@@ -155,7 +158,7 @@ def _selected_tables(connection: Connection, selection: DumpSelection) -> list[_
     return selected
 
 
-def _violates_foreign_keys(connection: Connection, tables: Sequence[_Table], *, is_whole: bool) -> bool:
+def _violates_foreign_keys(connection: Connection, tables: Sequence[_DumpedTable], *, is_whole: bool) -> bool:
     """Return whether importing the rows of `tables` would fail a foreign key check.
 
     With `is_whole`, assume that the importing database has no other tables. A foreign key to any other
@@ -179,23 +182,25 @@ def _violates_foreign_keys(connection: Connection, tables: Sequence[_Table], *, 
     return False
 
 
-def _violates_check_constraint(connection: Connection, table: _Table) -> bool:
+def _violates_check_constraint(connection: Connection, table: _DumpedTable) -> bool:
     if "CHECK" not in table.sql.upper():
         return False
     problems = connection.execute(f"PRAGMA quick_check({apsw.format_sql_value(table.name)})")
     return any("CHECK constraint failed" in str(problem) for (problem,) in problems)
 
 
-def _create_table_sql(table: _Table) -> str:
-    if table.name == _STATISTICS_TABLE:
+def _create_table_sql(table: _DumpedTable) -> str:
+    if table.name == _SQLITE_STAT1_TABLE:
         return "ANALYZE sqlite_schema;"
     # As in the sqlite3 shell, a table with a quoted name is created only if it does not exist.
     if table.sql.startswith(('CREATE TABLE "', "CREATE TABLE '")):
-        return _with_semicolon(f"CREATE TABLE IF NOT EXISTS {table.sql.removeprefix('CREATE TABLE ')}")
-    return _with_semicolon(table.sql)
+        return _terminate_with_semicolon(
+            f"CREATE TABLE IF NOT EXISTS {table.sql.removeprefix('CREATE TABLE ')}"
+        )
+    return _terminate_with_semicolon(table.sql)
 
 
-def _with_semicolon(sql: str) -> str:
+def _terminate_with_semicolon(sql: str) -> str:
     """Return an SQL statement with a final semicolon that is outside any trailing comment.
 
     Carriage returns inside `--` comments become spaces, because they would end the comment on import.
@@ -206,7 +211,7 @@ def _with_semicolon(sql: str) -> str:
     return next((text for text in (f"{sql};", f"{sql}\n;", f"{sql}*/;") if apsw.complete(text)), f"{sql};")
 
 
-def _virtual_table_statements(tables: Sequence[_Table]) -> Iterator[str]:
+def _virtual_table_statements(tables: Sequence[_DumpedTable]) -> Iterator[str]:
     if not tables:
         return
     yield "PRAGMA writable_schema=ON;"
@@ -225,30 +230,32 @@ def _vector_index_statements(
     """
     selected = [one for one in indexes if selection.includes_schema and selection.includes_table(one.table)]
     if selected:
-        yield f"{CREATE_REQUESTS_TABLE_SQL};"
+        yield f"{INDEX_DDL_REQUESTS_SCHEMA_SQL};"
     for index in selected:
-        values = msgspec.structs.astuple(index if selection.includes_rows else index.without_model())
-        yield f"INSERT OR REPLACE INTO {INDEX_REQUESTS_TABLE} VALUES({','.join(map(sql_literal, values))});"
+        values = msgspec.structs.astuple(index if selection.includes_rows else index.as_untrained_request())
+        yield f"INSERT OR REPLACE INTO {INDEX_DDL_REQUESTS_TABLE} VALUES({','.join(map(sql_literal, values))});"
 
 
-def _autoincrement_statements(connection: Connection, tables: Sequence[_Table]) -> Iterator[str]:
+def _autoincrement_statements(connection: Connection, tables: Sequence[_DumpedTable]) -> Iterator[str]:
     """Yield the SQL that restores the AUTOINCREMENT counters of these tables, and of no others."""
-    if not list(connection.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (_SEQUENCE_TABLE,))):
+    if not list(connection.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (_SQLITE_SEQUENCE_TABLE,))):
         return
     selected = {one.name for one in tables}
     counters = [
-        row for row in connection.execute(f"SELECT name, seq FROM {_SEQUENCE_TABLE}") if row[0] in selected
+        row
+        for row in connection.execute(f"SELECT name, seq FROM {_SQLITE_SEQUENCE_TABLE}")
+        if row[0] in selected
     ]
     if counters:
-        yield f"DELETE FROM {_SEQUENCE_TABLE} WHERE name IN ({', '.join(sql_literal(name) for name, _ in counters)});"
+        yield f"DELETE FROM {_SQLITE_SEQUENCE_TABLE} WHERE name IN ({', '.join(sql_literal(name) for name, _ in counters)});"
     for name, counter in counters:
-        yield f'INSERT INTO "{_SEQUENCE_TABLE}" ("name","seq") VALUES({sql_literal(name)},{sql_literal(counter)});'
+        yield f'INSERT INTO "{_SQLITE_SEQUENCE_TABLE}" ("name","seq") VALUES({sql_literal(name)},{sql_literal(counter)});'
 
 
-def _insert_statements(connection: Connection, table: _Table, *, keeps_rowids: bool) -> Iterator[str]:
+def _insert_statements(connection: Connection, table: _DumpedTable, *, keeps_rowids: bool) -> Iterator[str]:
     columns = list(connection.execute("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", (table.name,)))
     names = [str(name) for name, is_generated, _ in columns if not is_generated]
-    if keeps_rowids and table.has_rowid and table.name != _STATISTICS_TABLE:
+    if keeps_rowids and table.has_rowid and table.name != _SQLITE_STAT1_TABLE:
         index = "SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'"
         has_alias = any(is_key for *_, is_key in columns) and not list(
             connection.execute(index, (table.name,))

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.platform.stop import CancellationToken
-from raylite.actors.platform.transfer_files import compute_file_digest, translate_file_errors
+from raylite.actors.platform.transfer_files import compute_file_digest, translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unavailable, Unreachable
 from raylite.policies.features.transfer import (
@@ -29,15 +29,15 @@ from raylite.router.features.files.transfer.common import (
     Step,
     TransferRequestSender,
     close_transfer_on_exit,
-    run_in_parallel,
     run_on_thread,
     run_transfer_with_restarts,
+    run_with_bounded_concurrency,
 )
-from raylite.router.features.files.transfer.formats import DumpSelection, is_gzip_name
+from raylite.router.features.files.transfer.formats import DumpSelection, has_gzip_suffix
 from raylite.router.features.files.transfer.local_files import ExportDestination, open_gzip_writer
 from raylite.router.query.router import Router
 
-_PROGRESS_INTERVAL_BYTES: Final = 1 << 20
+_BYTES_PER_PROGRESS_REPORT: Final = 1 << 20
 _FILE_BUFFER_BYTES: Final = 1 << 20
 
 
@@ -71,22 +71,22 @@ class Exporter:
                 self._router,
                 self._database_id,
                 self._cancellation_token,
-                partial(self._fetch_from_nearest_actor, image),
+                partial(self._download_from_nearest_actor, image),
             )
             if kind is TransferFormat.SQL:
                 ready = destination.new_temporary_path()
                 await run_on_thread(
-                    partial(self._write_sql, image, ready, selection), self._cancellation_token
+                    partial(self._write_sql_dump, image, ready, selection), self._cancellation_token
                 )
             else:
-                await run_on_thread(partial(self._finish_sqlite_file, image), self._cancellation_token)
-            if is_gzip_name(path):
+                await run_on_thread(partial(self._make_sqlite_file_portable, image), self._cancellation_token)
+            if has_gzip_suffix(path):
                 plain, ready = ready, destination.new_temporary_path()
-                await run_on_thread(partial(self._compress, plain, ready), self._cancellation_token)
+                await run_on_thread(partial(self._gzip_file, plain, ready), self._cancellation_token)
             size = await run_on_thread(partial(destination.move_into_place, ready), self._cancellation_token)
         return Exported(str(path), size, bookmark, actor)
 
-    async def _fetch_from_nearest_actor(self, image: Path) -> tuple[str, str]:
+    async def _download_from_nearest_actor(self, image: Path) -> tuple[str, str]:
         """Download the database from the nearest actor that can supply it. Return that actor and the bookmark."""
         last: Error = Unreachable(
             f"database {self._router.name!r}", "no primary or replica is available for the export"
@@ -105,8 +105,10 @@ class Exporter:
         opened = await peer.send_read_only_request(request, TransferOpened)
         async with close_transfer_on_exit(peer, opened.transfer_id):
             digest = await self._wait_for_server_snapshot_file(peer, opened)
-            await self._download(peer, opened, image)
-        await run_on_thread(partial(self._verify_digest, peer.actor, image, digest), self._cancellation_token)
+            await self._download_snapshot_parts(peer, opened, image)
+        await run_on_thread(
+            partial(self._verify_download_digest, peer.actor, image, digest), self._cancellation_token
+        )
         return opened.bookmark
 
     async def _wait_for_server_snapshot_file(
@@ -121,7 +123,9 @@ class Exporter:
             if part.file_digest:
                 return part.file_digest
 
-    async def _download(self, peer: TransferRequestSender, opened: TransferOpened, image: Path) -> None:
+    async def _download_snapshot_parts(
+        self, peer: TransferRequestSender, opened: TransferOpened, image: Path
+    ) -> None:
         done = 0
 
         async def read(offset: int) -> None:
@@ -135,40 +139,40 @@ class Exporter:
             self._on_progress(Step("fetching", done, opened.file_bytes))
 
         await run_on_thread(partial(_create_empty_file, image))
-        await run_in_parallel(
+        await run_with_bounded_concurrency(
             read(offset) for offset in range(0, opened.file_bytes, limits.TRANSFER_PART_BYTES)
         )
 
-    def _verify_digest(self, actor: str, image: Path, digest: str) -> None:
-        with translate_file_errors(image):
+    def _verify_download_digest(self, actor: str, image: Path, digest: str) -> None:
+        with translate_temp_file_os_errors(image):
             found = compute_file_digest(image, self._cancellation_token.raise_if_cancelled_or_expired)
         if found != digest:
             raise Unreachable(actor, "the exported data failed its checksum after the download")
 
-    def _write_sql(self, image: Path, text: Path, selection: DumpSelection) -> None:
+    def _write_sql_dump(self, image: Path, text: Path, selection: DumpSelection) -> None:
         from raylite.router.features.files.transfer.dump import dump_database  # noqa: PLC0415 - it imports SQLite
 
         done = reported = 0
-        with translate_file_errors(text), text.open("xb", buffering=_FILE_BUFFER_BYTES) as file:
+        with translate_temp_file_os_errors(text), text.open("xb", buffering=_FILE_BUFFER_BYTES) as file:
             statements = dump_database(
                 image, selection, lambda: self._cancellation_token.is_cancelled_or_expired
             )
             for statement in chain([EXPORT_START_MARK], statements, [EXPORT_END_MARK]):
                 done += file.write(statement.encode() + b"\n")
-                if done - reported >= _PROGRESS_INTERVAL_BYTES:
+                if done - reported >= _BYTES_PER_PROGRESS_REPORT:
                     reported = done
                     self._cancellation_token.raise_if_cancelled_or_expired()
                     self._on_progress(Step("writing SQL", done, 0))
 
-    def _finish_sqlite_file(self, image: Path) -> None:
+    def _make_sqlite_file_portable(self, image: Path) -> None:
         from raylite.router.features.files.transfer import sqlite_files  # noqa: PLC0415 - it imports SQLite
 
         sqlite_files.drop_change_feed(image)
         sqlite_files.replace_vector_indexes_with_definitions(image, self._cancellation_token)
 
-    def _compress(self, source: Path, target: Path) -> None:
+    def _gzip_file(self, source: Path, target: Path) -> None:
         with (
-            translate_file_errors(target),
+            translate_temp_file_os_errors(target),
             source.open("rb") as plain,
             target.open("xb") as file,
             open_gzip_writer(file) as packed,
@@ -181,11 +185,11 @@ class Exporter:
 
 
 def _create_empty_file(path: Path) -> None:
-    with translate_file_errors(path):
+    with translate_temp_file_os_errors(path):
         path.write_bytes(b"")
 
 
 def _write_at_offset(path: Path, data: bytes, offset: int) -> None:
-    with translate_file_errors(path), path.open("r+b") as file:
+    with translate_temp_file_os_errors(path), path.open("r+b") as file:
         file.seek(offset)
         file.write(data)

@@ -14,7 +14,7 @@ from raylite.policies.sql.tokens import first_word, is_empty_sql
 
 _SQLITE_SUFFIXES: Final = {".db", ".db3", ".s3db", ".sl3", ".sqlite", ".sqlite3"}
 _GZIP_SUFFIXES: Final = {".gz", ".gzip"}
-_UNSUPPORTED_SUFFIXES: Final = {
+_UNSUPPORTED_EXPORT_SUFFIXES: Final = {
     ".arrow", ".avro", ".csv", ".duckdb", ".feather", ".html", ".json", ".jsonl", ".md", ".ndjson", ".ods", ".orc",
     ".parquet", ".pdf", ".pq", ".psv", ".tab", ".tsv", ".xls", ".xlsx", ".xml", ".yaml", ".yml",
 }  # fmt: skip
@@ -23,14 +23,14 @@ _UNSUPPORTED_COMPRESSION_SUFFIXES: Final = {
 }  # fmt: skip
 
 _SQLITE_MAGIC: Final = b"SQLite format 3\0"
-_ARCHIVE_SIGNATURES: Final = {
+_ARCHIVE_TYPE_BY_MAGIC_BYTES: Final = {
     b"PK\3\4": "a ZIP archive or a spreadsheet",
     b"BZh": "a bzip2 file",
     b"\xfd7zXZ\0": "an xz file",
     b"\x28\xb5\x2f\xfd": "a Zstandard file",
     b"7z\xbc\xaf\x27\x1c": "a 7-Zip archive",
 }
-_TABLE_FORMAT_PATTERNS: Final = {
+_CONTENT_PATTERN_BY_FILE_FORMAT: Final = {
     "Parquet": re.compile(r"PAR1"),
     "JSON": re.compile(r"\s*[\[{]"),
     "CSV": re.compile(r"[^\r\n]*,"),
@@ -38,8 +38,8 @@ _TABLE_FORMAT_PATTERNS: Final = {
     "CSV with semicolons": re.compile(r"[^\r\n]*;[^\r\n;]*[^\s;][ ]*[\r\n]"),
 }
 _CSV_HEADER_PATTERN: Final = re.compile(r"\w+,")
-_TABLE_FORMAT_BY_SUFFIX: Final = {".csv": "CSV", ".tsv": "TSV"}
-_STATEMENT_KEYWORDS: Final = {
+_TABULAR_FORMAT_BY_SUFFIX: Final = {".csv": "CSV", ".tsv": "TSV"}
+_SQL_STATEMENT_START_KEYWORDS: Final = {
     "ALTER", "ANALYZE", "ATTACH", "BEGIN", "COMMIT", "CREATE", "DELETE", "DETACH", "DROP", "END", "EXPLAIN", "INSERT",
     "PRAGMA", "REINDEX", "RELEASE", "REPLACE", "ROLLBACK", "SAVEPOINT", "SELECT", "UPDATE", "VACUUM", "VALUES", "WITH",
 }  # fmt: skip
@@ -64,14 +64,14 @@ class DumpSelection(msgspec.Struct, frozen=True):
         return not self.tables or table.lower() in [one.lower() for one in self.tables]
 
 
-def is_gzip_name(path: Path) -> bool:
+def has_gzip_suffix(path: Path) -> bool:
     """Return whether a file name has a gzip suffix."""
     return path.suffix.lower() in _GZIP_SUFFIXES
 
 
 def choose_database_export_format(path: Path, requested: str | None) -> TransferFormat:
     """Return the requested format, or else the one that the suffix implies. Raise `ParameterError` if unsupported."""
-    suffix = (Path(path.stem) if is_gzip_name(path) else path).suffix.lower()
+    suffix = (Path(path.stem) if has_gzip_suffix(path) else path).suffix.lower()
     if suffix in _UNSUPPORTED_COMPRESSION_SUFFIXES:
         raise ParameterError(
             f"cannot export to {path}: raylite does not write {suffix} files",
@@ -84,7 +84,7 @@ def choose_database_export_format(path: Path, requested: str | None) -> Transfer
             f"the export format must be 'sql' or 'sqlite', not {requested!r}",
             "A single table can also be exported as 'csv', 'tsv', 'json', 'jsonl' or 'parquet'.",
         )
-    if suffix in _UNSUPPORTED_SUFFIXES:
+    if suffix in _UNSUPPORTED_EXPORT_SUFFIXES:
         raise ParameterError(
             f"cannot export to {path}: raylite does not write {suffix} files of a whole database",
             "Use a name that ends in .sql for SQL, or in .db for a SQLite file.",
@@ -99,14 +99,14 @@ def detect_import_format(name: str, head: bytes, encoding: str) -> TransferForma
     """
     if head.startswith(_SQLITE_MAGIC):
         return TransferFormat.SQLITE
-    for magic, description in _ARCHIVE_SIGNATURES.items():
+    for magic, description in _ARCHIVE_TYPE_BY_MAGIC_BYTES.items():
         if head.startswith(magic):
             raise ParameterError(
                 f"{name} is {description}, not SQL",
                 "Unpack an archive first; raylite decompresses only gzip. "
                 "Load an .xlsx file into a table with `--table TABLE`, or with `db.load(table, path)` in Python.",
             )
-    if found := _guess_table_format(name, head[:_FORMAT_DETECTION_BYTES].decode(encoding, "replace")):
+    if found := _guess_tabular_file_format(name, head[:_FORMAT_DETECTION_BYTES].decode(encoding, "replace")):
         raise ParameterError(
             f"{name} looks like {found}, not SQL",
             "Load it into a table with `raylite import NAME --file FILE --table TABLE`, "
@@ -115,16 +115,16 @@ def detect_import_format(name: str, head: bytes, encoding: str) -> TransferForma
     return TransferFormat.SQL
 
 
-def _guess_table_format(name: str, text: str) -> str | None:
+def _guess_tabular_file_format(name: str, text: str) -> str | None:
     """Guess the table format, such as CSV or JSON, of a file that cannot be SQL.
 
     A misspelled SQL keyword is left for SQLite to report.
     """
-    has_keyword = first_word(text) in _STATEMENT_KEYWORDS and not _CSV_HEADER_PATTERN.match(text)
+    has_keyword = first_word(text) in _SQL_STATEMENT_START_KEYWORDS and not _CSV_HEADER_PATTERN.match(text)
     if has_keyword or is_empty_sql(text) or text.lstrip().startswith(("--", "/*")):
         return None
     suffix = Path(name).suffix.lower()
     if suffix == ".sql":
         return None
-    guesses = (found for found, pattern in _TABLE_FORMAT_PATTERNS.items() if pattern.match(text))
-    return _TABLE_FORMAT_BY_SUFFIX.get(suffix) or next(guesses, None)
+    guesses = (found for found, pattern in _CONTENT_PATTERN_BY_FILE_FORMAT.items() if pattern.match(text))
+    return _TABULAR_FORMAT_BY_SUFFIX.get(suffix) or next(guesses, None)

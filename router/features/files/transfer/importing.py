@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from raylite.actors.platform.stop import CancellationToken
-from raylite.actors.platform.transfer_files import compute_file_digest, translate_file_errors
+from raylite.actors.platform.transfer_files import compute_file_digest, translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.errors import (
     NoReply,
@@ -20,7 +20,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.features.transfer import (
-    UNNAMED_FILE_LABEL,
+    UNNAMED_IMPORT_FILE_DISPLAY_NAME,
     ImportCommitted,
     ImportProgress,
     OpenImport,
@@ -38,12 +38,12 @@ from raylite.router.features.files.transfer.common import (
     Step,
     TransferRequestSender,
     close_transfer_on_exit,
-    run_in_parallel,
     run_on_thread,
     run_transfer_with_restarts,
+    run_with_bounded_concurrency,
 )
 from raylite.router.features.files.transfer.input_files import prepare_import_file
-from raylite.router.features.files.transfer.local_files import ensure_regular_file, temporary_folder
+from raylite.router.features.files.transfer.local_files import copy_to_file_if_stream, temporary_folder
 from raylite.router.query.router import Router
 
 
@@ -70,16 +70,18 @@ class Importer:
         is lost and the import may have committed.
         """
         size, found = await self._prepare_and_import_file(
-            path, name or pipes.display_name(path), keeps_results=False
+            path, name or pipes.input_name_for_errors(path), keeps_results=False
         )
         return ImportedFile(
             str(path), size, found.statement_count, found.bookmark, found.served_by,
             found.changes, found.rows_read, found.last_row_id, found.database_bytes, found.region,
         )  # fmt: skip
 
-    async def execute(self, path: Path) -> ImportCommitted:
+    async def run_with_statement_results(self, path: Path) -> ImportCommitted:
         """Import a file in one transaction, and return the primary's response with the statements' results."""
-        _, found = await self._prepare_and_import_file(path, pipes.display_name(path), keeps_results=True)
+        _, found = await self._prepare_and_import_file(
+            path, pipes.input_name_for_errors(path), keeps_results=True
+        )
         return found
 
     async def _prepare_and_import_file(
@@ -89,21 +91,30 @@ class Importer:
         stop = self._cancellation_token
         with temporary_folder() as folder:
             path = await run_on_thread(
-                partial(ensure_regular_file, path, folder, stop, self._on_progress), stop
+                partial(copy_to_file_if_stream, path, folder, stop, self._on_progress), stop
             )
             path, kind, size = await run_on_thread(
                 partial(prepare_import_file, path, name, folder, stop.raise_if_cancelled_or_expired), stop
             )
             if kind is TransferFormat.SQLITE:
-                await run_on_thread(partial(_copy_database, path, name, folder / "database", stop), stop)
+                await run_on_thread(
+                    partial(_snapshot_sqlite_file, path, name, folder / "database", stop), stop
+                )
                 path = folder / "database"
             return size, await self.upload_and_apply(path, kind, name, keeps_results=keeps_results)
 
     async def upload_and_apply(
-        self, path: Path, kind: TransferFormat, name: str = UNNAMED_FILE_LABEL, *, keeps_results: bool = False
+        self,
+        path: Path,
+        kind: TransferFormat,
+        name: str = UNNAMED_IMPORT_FILE_DISPLAY_NAME,
+        *,
+        keeps_results: bool = False,
     ) -> ImportCommitted:
         """Upload a regular file unchanged, and have the primary apply it."""
-        size, digest = await run_on_thread(partial(self._size_and_digest, path), self._cancellation_token)
+        size, digest = await run_on_thread(
+            partial(self._file_size_and_digest, path), self._cancellation_token
+        )
         name = name.encode(errors="replace").decode()
 
         async def attempt() -> ImportCommitted:
@@ -112,7 +123,7 @@ class Importer:
                 OpenImport(self._database_id, kind, size), TransferOpened
             )
             async with close_transfer_on_exit(peer, opened.transfer_id):
-                await self._upload(peer, opened, path)
+                await self._upload_file_parts(peer, opened, path)
                 request = RunImport(
                     opened.transfer_id, digest, self._cancellation_token.seconds_left, name, keeps_results
                 )
@@ -122,7 +133,9 @@ class Importer:
             self._router, self._database_id, self._cancellation_token, attempt
         )
 
-    async def _upload(self, peer: TransferRequestSender, opened: TransferOpened, path: Path) -> None:
+    async def _upload_file_parts(
+        self, peer: TransferRequestSender, opened: TransferOpened, path: Path
+    ) -> None:
         done = 0
 
         async def write(offset: int) -> None:
@@ -135,7 +148,7 @@ class Importer:
             done += len(data)
             self._on_progress(Step("sending", done, opened.file_bytes))
 
-        await run_in_parallel(
+        await run_with_bounded_concurrency(
             write(offset) for offset in range(0, opened.file_bytes, limits.TRANSFER_PART_BYTES)
         )
 
@@ -183,20 +196,20 @@ class Importer:
             asked.cancel()
             await asyncio.gather(asked, return_exceptions=True)
 
-    def _size_and_digest(self, path: Path) -> tuple[int, str]:
+    def _file_size_and_digest(self, path: Path) -> tuple[int, str]:
         """Return the file's size and digest."""
-        with translate_file_errors(path):
+        with translate_temp_file_os_errors(path):
             return path.stat().st_size, compute_file_digest(
                 path, self._cancellation_token.raise_if_cancelled_or_expired
             )
 
 
 def _read_upload_part(path: Path, offset: int) -> bytes:
-    with translate_file_errors(path), path.open("rb", buffering=0) as file:
+    with translate_temp_file_os_errors(path), path.open("rb", buffering=0) as file:
         return os.pread(file.fileno(), limits.TRANSFER_PART_BYTES, offset)
 
 
-def _copy_database(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
+def _snapshot_sqlite_file(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
     from raylite.router.features.files.transfer import sqlite_files  # noqa: PLC0415 - it imports SQLite
 
     sqlite_files.copy_database(path, name, target, stop)

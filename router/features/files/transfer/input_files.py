@@ -14,11 +14,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.sql.splitting import file_statements
+from raylite.policies.sql.splitting import read_sql_file_statements
 from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.formats import detect_import_format
 from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing_reader
@@ -26,7 +26,7 @@ from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, deco
 _READ_BLOCK_BYTES: Final = 1 << 20
 
 
-class PreparedInput(NamedTuple):
+class PreparedImportFile(NamedTuple):
     """A file that is ready to upload for an import: an uncompressed SQLite database or UTF-8 SQL text."""
 
     path: Path
@@ -34,7 +34,7 @@ class PreparedInput(NamedTuple):
     size_bytes: int
 
 
-def prepare_import_file(path: Path, name: str, folder: Path, check: Callable[[], None]) -> PreparedInput:
+def prepare_import_file(path: Path, name: str, folder: Path, check: Callable[[], None]) -> PreparedImportFile:
     """Decompress a regular file and convert its SQL to UTF-8. A file that needs neither is not copied. Blocks.
 
     Args:
@@ -47,34 +47,34 @@ def prepare_import_file(path: Path, name: str, folder: Path, check: Callable[[],
         ParameterError: The file cannot be read, or is neither SQL nor a SQLite database.
         LimitExceeded: The content is too large to import.
     """
-    with _translating_read_errors(name), path.open("rb") as file:
+    with _translate_input_file_errors(name), path.open("rb") as file:
         content = _DecompressedInput(file, name)
-        if content.needs_no_conversion:
+        if content.can_upload_unchanged:
             size = os.fstat(file.fileno()).st_size
             _check_import_size_limit(name, size)
-            return PreparedInput(path, content.file_format, size)
+            return PreparedImportFile(path, content.file_format, size)
         copy, size = folder / "converted", 0
-        with translate_file_errors(copy), copy.open("xb") as target:
+        with translate_temp_file_os_errors(copy), copy.open("xb") as target:
             for block in content.read_blocks():
                 check()
                 size += target.write(block)
                 _check_import_size_limit(name, size)
-        return PreparedInput(copy, content.file_format, size)
+        return PreparedImportFile(copy, content.file_format, size)
 
 
-def read_utf8(path: Path, limit_bytes: int) -> bytes:
+def read_sql_as_utf8(path: Path, limit_bytes: int) -> bytes:
     """Return the SQL of a file or stream as UTF-8, without a byte order mark. Blocks.
 
     Raises:
         ParameterError: The input cannot be read, is not SQL, or is longer than `limit_bytes`.
     """
-    name = pipes.display_name(path)
+    name = pipes.input_name_for_errors(path)
     too_large = ParameterError(
         f"{name} is larger than the limit of {limit_bytes:,} bytes", "Use `raylite import` for larger files."
     )
     data = bytearray()
     with (
-        _translating_read_errors(name),
+        _translate_input_file_errors(name),
         open(0, "rb", closefd=False)
         if pipes.file_descriptor_for_path(path) == 0
         else path.open("rb") as file,
@@ -83,7 +83,7 @@ def read_utf8(path: Path, limit_bytes: int) -> bytes:
             data += block
             if len(data) > limit_bytes:
                 raise too_large
-    if not data and pipes.is_stream(path):
+    if not data and pipes.is_pipe_socket_or_device(path):
         raise ParameterError(f"no data was read from {name}", "Check the command that writes to the pipe.")
     content = _DecompressedInput(io.BytesIO(data), name)
     if content.file_format is TransferFormat.SQLITE:
@@ -102,8 +102,8 @@ def read_sql(path: Path) -> str:
     Raises:
         Invalid: The input cannot be read, is not SQL text, or is longer than a script may be.
     """
-    file = io.BytesIO(read_utf8(path, limits.SCRIPT_BYTES))
-    return "".join(one.sql for one in file_statements(file, pipes.display_name(path)))
+    file = io.BytesIO(read_sql_as_utf8(path, limits.SCRIPT_BYTES))
+    return "".join(one.sql for one in read_sql_file_statements(file, pipes.input_name_for_errors(path)))
 
 
 class _DecompressedInput:
@@ -111,18 +111,18 @@ class _DecompressedInput:
 
     Attributes:
         file_format: The format of the content.
-        needs_no_conversion: Whether `read_blocks` would yield the file's own bytes.
+        can_upload_unchanged: Whether `read_blocks` would yield the file's own bytes.
     """
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._file_name = name
-        with _translating_read_errors(name):
+        with _translate_input_file_errors(name):
             self._file = decompressing_reader(file)
             self._first_block = self._file.read(_READ_BLOCK_BYTES)
         # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
         self._encoding = json.detect_encoding(self._first_block)
         self.file_format = detect_import_format(name, self._first_block, self._encoding)
-        self.needs_no_conversion = self._file is file and self._encoding.startswith("utf-8")
+        self.can_upload_unchanged = self._file is file and self._encoding.startswith("utf-8")
 
     def read_blocks(self) -> Iterator[bytes]:
         """Yield the content, with text converted to UTF-8."""
@@ -141,12 +141,12 @@ class _DecompressedInput:
                 return
             yield converted
             line += converted.count(b"\n")
-            with _translating_read_errors(self._file_name):
+            with _translate_input_file_errors(self._file_name):
                 block = self._file.read(_READ_BLOCK_BYTES)
 
 
 @contextmanager
-def _translating_read_errors(name: str) -> Generator[None]:
+def _translate_input_file_errors(name: str) -> Generator[None]:
     try:
         yield
     except GZIP_ERRORS as error:
@@ -160,5 +160,5 @@ def _translating_read_errors(name: str) -> Generator[None]:
 def _check_import_size_limit(name: str, size: int) -> None:
     if size > limits.TRANSFER_BYTES:
         raise LimitExceeded(
-            f"the size of {name}", size, limits.TRANSFER_BYTES, "bytes", pipes.SPLIT_IMPORT_ADVICE
+            f"the size of {name}", size, limits.TRANSFER_BYTES, "bytes", pipes.IMPORT_TOO_LARGE_ADVICE
         )

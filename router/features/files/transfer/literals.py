@@ -42,7 +42,7 @@ def text_literal(data: bytes) -> str:
         if character in value:
             if len(value) > _MAX_ESCAPED_TEXT_CHARACTERS:
                 return _hex_text_literal(data)
-            placeholder = _placeholder_absent_from_text(value, name)
+            placeholder = _unused_line_break_placeholder(value, name)
             sql = f"replace({sql.replace(character, placeholder)},'{placeholder}',char({ord(character)}))"
     return sql
 
@@ -51,7 +51,7 @@ def _hex_text_literal(data: bytes) -> str:
     return f"CAST(X'{data.hex()}' AS TEXT)"
 
 
-def _placeholder_absent_from_text(value: str, name: str) -> str:
+def _unused_line_break_placeholder(value: str, name: str) -> str:
     """Return a placeholder that does not occur in the text, and cannot arise in it by substitution."""
     placeholder, number = name, 0
     while placeholder in value:

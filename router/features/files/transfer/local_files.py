@@ -14,7 +14,7 @@ from typing import BinaryIO, Final, Self, cast
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.platform.stop import CancellationToken
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.common import ProgressCallback
@@ -44,14 +44,14 @@ def temporary_folder() -> Generator[Path]:
         yield Path(folder)
 
 
-def ensure_regular_file(
+def copy_to_file_if_stream(
     path: Path, folder: Path, stop: CancellationToken, progress: ProgressCallback
 ) -> Path:
     """Return the path of a regular file that holds the input's content.
 
     A pipe or standard input is first copied into `folder`. Blocks.
     """
-    if not (pipes.is_stream(path) or pipes.file_descriptor_for_path(path) == 0):
+    if not (pipes.is_pipe_socket_or_device(path) or pipes.file_descriptor_for_path(path) == 0):
         return path
     pipes.copy_stream_to_file(path, folder / "input", stop, progress)
     return folder / "input"
@@ -65,11 +65,13 @@ class ExportDestination:
 
     def __init__(self, path: Path, stop: CancellationToken) -> None:
         self._path, self._cancellation_token = path, stop
-        self._is_stream = pipes.is_stream(path) or pipes.file_descriptor_for_path(path) is not None
+        self._is_pipe_or_descriptor = (
+            pipes.is_pipe_socket_or_device(path) or pipes.file_descriptor_for_path(path) is not None
+        )
         self._temporary_files = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
-        if self._is_stream:
+        if self._is_pipe_or_descriptor:
             self._target = self._temporary_files.enter_context(temporary_folder()) / "output"
         else:
             self._target = _resolve_export_path(self._path)
@@ -84,7 +86,7 @@ class ExportDestination:
 
     def move_into_place(self, temporary: Path) -> int:
         """Move a complete temporary file to the destination, or copy it to the pipe. Return its size. Blocks."""
-        if not self._is_stream:
+        if not self._is_pipe_or_descriptor:
             return fsync_and_rename(temporary, self._target)
         pipes.copy_file_to_stream(temporary, self._path, self._cancellation_token)
         return temporary.stat().st_size
@@ -114,7 +116,7 @@ def temporary_path_beside(path: Path) -> Generator[Path]:
 
 def fsync_and_rename(temporary: Path, path: Path) -> int:
     """Flush a temporary file with fsync, rename it atomically to `path`, and return its size. Blocks."""
-    with translate_file_errors(path):
+    with translate_temp_file_os_errors(path):
         with temporary.open("rb") as file:
             machine.current_machine.sync(file.fileno())
             size = os.fstat(file.fileno()).st_size

@@ -15,23 +15,23 @@ from typing import Final
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.stop import CancellationToken
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.transfer.common import ProgressCallback, Step
 
 STDIN: Final = Path("/dev/stdin")
 STDOUT: Final = Path("/dev/stdout")
-SPLIT_IMPORT_ADVICE: Final = "Split the data into smaller SQL files, and import them one at a time."
+IMPORT_TOO_LARGE_ADVICE: Final = "Split the data into smaller SQL files, and import them one at a time."
 
 _STREAM_POLL_SECONDS: Final = 0.05
 _READ_BLOCK_BYTES: Final = 1 << 20
-_MAX_SYMLINKS: Final = 40
+_MAX_SYMLINKS_FOLLOWED: Final = 40
 
 
 def file_descriptor_for_path(path: Path) -> int | None:
     """Return the descriptor of this process that a path such as /dev/stdout or /dev/fd/63 names, or None."""
-    for _ in range(_MAX_SYMLINKS):
+    for _ in range(_MAX_SYMLINKS_FOLLOWED):
         # The entries of /dev/fd are links on Linux, but not on macOS.
         is_in_table = os.path.realpath(path.parent) == os.path.realpath("/dev/fd")
         if is_in_table and path.name.isdecimal() and os.path.lexists(path):
@@ -42,12 +42,12 @@ def file_descriptor_for_path(path: Path) -> int | None:
     return None
 
 
-def display_name(path: Path) -> str:
+def input_name_for_errors(path: Path) -> str:
     """Return the name of an input file for error messages: its path, or "standard input"."""
     return "standard input" if path == STDIN else str(path)
 
 
-def is_stream(path: Path) -> bool:
+def is_pipe_socket_or_device(path: Path) -> bool:
     """Return whether the path leads to a pipe, a socket or a character device."""
     try:
         return stat.S_IFMT(path.stat().st_mode) in (stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR)
@@ -65,9 +65,9 @@ def copy_stream_to_file(
     except OSError as error:
         raise ParameterError(f"the import input {stream} cannot be read: {error.strerror}") from error
     try:
-        with translate_file_errors(target), target.open("xb") as file:
+        with translate_temp_file_os_errors(target), target.open("xb") as file:
             while True:
-                _wait_until_ready(descriptor, stop, writing=False)
+                _wait_until_readable_or_writable(descriptor, stop, writing=False)
                 block = os.read(descriptor, _READ_BLOCK_BYTES)
                 if not block:
                     break
@@ -78,7 +78,7 @@ def copy_stream_to_file(
                         size,
                         limits.TRANSFER_BYTES,
                         "bytes",
-                        SPLIT_IMPORT_ADVICE,
+                        IMPORT_TOO_LARGE_ADVICE,
                     )
                 file.write(block)
                 progress(Step("reading", size, 0))
@@ -100,7 +100,7 @@ def copy_file_to_stream(source: Path, stream: Path, stop: CancellationToken) -> 
             with source.open("rb") as file:
                 # An inherited descriptor is blocking, and poll guarantees space for PIPE_BUF bytes only.
                 while block := os.pread(file.fileno(), select.PIPE_BUF, size):
-                    _wait_until_ready(descriptor, stop, writing=True)
+                    _wait_until_readable_or_writable(descriptor, stop, writing=True)
                     size += os.write(descriptor, block)
         finally:
             os.close(descriptor)
@@ -125,7 +125,9 @@ def _open_stream(stream: Path, flags: int, stop: CancellationToken) -> int:
         machine.current_machine.sleep(_STREAM_POLL_SECONDS)  # The named pipe has no reader yet.
 
 
-def _wait_until_ready(descriptor: int, stop: CancellationToken, *, writing: bool) -> None:
+def _wait_until_readable_or_writable(descriptor: int, stop: CancellationToken, *, writing: bool) -> None:
     stop.raise_if_cancelled_or_expired()
-    while not machine.current_machine.wait_until_ready(descriptor, _STREAM_POLL_SECONDS, writing=writing):
+    while not machine.current_machine.wait_for_descriptor_ready(
+        descriptor, _STREAM_POLL_SECONDS, writing=writing
+    ):
         stop.raise_if_cancelled_or_expired()

@@ -12,12 +12,12 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.features.feed.store import remove_feed
-from raylite.actors.features.files.functions import register_schema_sql_functions
+from raylite.actors.features.feed.store import drop_change_feed_tables
+from raylite.actors.features.files.functions import register_functions_used_in_schemas
 from raylite.actors.features.files.sqlite_file import CORRUPT_FILE_ADVICE
 from raylite.actors.features.vectors.files import replace_indexes_with_rebuild_requests
 from raylite.actors.platform.stop import CancellationToken
-from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.snapshot import Snapshot
@@ -38,7 +38,7 @@ def copy_database(path: Path, name: str, target: Path, stop: CancellationToken) 
     Raises:
         ParameterError: The database is corrupt, or has an unfinished transaction.
     """
-    with translate_file_errors(path), path.open("rb") as file:
+    with translate_temp_file_os_errors(path), path.open("rb") as file:
         header = file.read(_RESERVED_BYTES_HEADER_SLICE.stop)
     try:
         if (
@@ -47,7 +47,7 @@ def copy_database(path: Path, name: str, target: Path, stop: CancellationToken) 
         ):
             Snapshot(path).copy(target, lambda _: stop.raise_if_cancelled_or_expired())
         else:
-            _rewrite_with_standard_pages(path, target, stop)
+            _vacuum_into_raylite_page_format(path, target, stop)
     except Corrupt as error:
         raise ParameterError(
             f"the SQLite file {name} is corrupt: {error.reason}", CORRUPT_FILE_ADVICE
@@ -67,7 +67,7 @@ def drop_change_feed(path: Path) -> None:
     try:
         with contextlib.closing(apsw.Connection(str(path))) as connection:
             connection.pragma("journal_mode", "OFF")
-            remove_feed(typed_connection(connection))
+            drop_change_feed_tables(typed_connection(connection))
     except apsw.Error as error:
         raise translate_error(error, str(path)) from error
 
@@ -78,13 +78,13 @@ def replace_vector_indexes_with_definitions(path: Path, stop: CancellationToken)
     connection = typed_connection(opened)
     try:
         connection.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
-        register_schema_sql_functions(opened)
+        register_functions_used_in_schemas(opened)
         if replace_indexes_with_rebuild_requests(connection):
             # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
             with temporary_path_beside(path) as compact:
                 connection.execute("VACUUM INTO ?", (str(compact.absolute()),))
                 connection.close()
-                with translate_file_errors(path):
+                with translate_temp_file_os_errors(path):
                     compact.replace(path)
     except apsw.InterruptError as error:
         raise Interrupted("the export") from error
@@ -94,7 +94,7 @@ def replace_vector_indexes_with_definitions(path: Path, stop: CancellationToken)
         connection.close(True)
 
 
-def _rewrite_with_standard_pages(path: Path, target: Path, stop: CancellationToken) -> None:
+def _vacuum_into_raylite_page_format(path: Path, target: Path, stop: CancellationToken) -> None:
     """Rewrite the database with raylite's page size and no reserved bytes."""
     try:
         source = apsw.Connection(
@@ -107,7 +107,7 @@ def _rewrite_with_standard_pages(path: Path, target: Path, stop: CancellationTok
         source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
         source.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
         view = typed_connection(source)
-        register_schema_sql_functions(source)
+        register_functions_used_in_schemas(source)
         view.execute(f"PRAGMA page_size={PAGE_SIZE}")
         view.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))
     except apsw.InterruptError as error:

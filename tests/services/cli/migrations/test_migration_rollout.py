@@ -232,7 +232,9 @@ def test_concurrency_is_bounded():
         started.append(number)
         return number
 
-    results = matching.iterate_blocking(matching.map_databases(entries(), work, 3))
+    results = matching.iterate_async_generator_blocking(
+        matching.map_databases_concurrently(entries(), work, 3)
+    )
     for consumed, _ in enumerate(results):
         assert len(started) == min(10, consumed + 3)
 

@@ -71,7 +71,7 @@ def values(shop):
 
 
 def primary():
-    return process.local.system._actors_by_name["primary:shop"]
+    return process.in_process_backend.system._actors_by_name["primary:shop"]
 
 
 # Scripts
@@ -267,7 +267,7 @@ async def expire_transaction():
     transactions = primary()._dispatcher.transactions
     (transaction,) = transactions._open_transactions.values()
     transaction.timeout_timer.cancel()
-    transactions._on_timeout(transaction, transaction.idle_deadline)
+    transactions._on_transaction_timeout(transaction, transaction.idle_deadline)
 
 
 @pytest.mark.parametrize("end", ["ROLLBACK;", "COMMIT;"])

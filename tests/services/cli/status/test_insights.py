@@ -7,7 +7,10 @@ from tests.services.python_system import PythonSystem
 
 from raylite.policies.status import StatementTotals
 from raylite.router.cli.status.indexes import suggest_indexes
-from raylite.router.cli.status.insights import merge_statistics, with_query_plans
+from raylite.router.cli.status.insights import (
+    add_scans_and_index_suggestions,
+    merge_and_rank_query_statistics,
+)
 
 
 def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonSystem) -> None:
@@ -30,14 +33,19 @@ def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonS
             gone: StatementTotals(1, 0.1, 0.1),
         },
     ]
-    found = with_query_plans(merge_statistics(copies, "ms", 4), served.database("enam"))
+    found = add_scans_and_index_suggestions(
+        merge_and_rank_query_statistics(copies, "ms", 4), served.database("enam")
+    )
     assert [one.text for one in found] == [whole, joined, single, gone]
     assert (found[0].runs, found[0].ms, found[0].slowest_ms, found[0].rows_read) == (3, 8.0, 4.0, 30)
     assert [one.scans for one in found] == [("SCAN big",), ("SCAN y",), (), ()]
     assert found[0].index == 'CREATE INDEX "big_b" ON "big" ("b")'
     served.database("enam").exec(found[0].index)
-    assert (with_query_plans(found[:1], served.database("enam"))[0].scans, found[2].index) == ((), "")
-    assert [one.text for one in merge_statistics(copies, "runs", 1)] == [single]
+    assert (add_scans_and_index_suggestions(found[:1], served.database("enam"))[0].scans, found[2].index) == (
+        (),
+        "",
+    )
+    assert [one.text for one in merge_and_rank_query_statistics(copies, "runs", 1)] == [single]
 
 
 SCHEMA = [

@@ -171,8 +171,12 @@ def test_comparison_survives_a_new_column_and_invents_no_change_at_its_limit(db,
     db.exec("DELETE FROM c WHERE a = 'w'; ALTER TABLE c ADD b; UPDATE c SET b = 1 WHERE a = 'x'")
     db.exec("INSERT INTO c VALUES (5, 6)")
     deleted, changed = ["deleted", "w", None], ["changed", "x", "NULL → 1"]
-    assert difference.compare_table(db.at(bookmark), db, "c").rows == [deleted, ["added", 5, 6], changed]
+    assert difference.diff_table_versions(db.at(bookmark), db, "c").rows == [
+        deleted,
+        ["added", 5, 6],
+        changed,
+    ]
     monkeypatch.setattr(difference, "MAX_COMPARED_ROWS", 3)
-    assert difference.compare_table(db.at(bookmark), db, "c") == difference.TableDifference(
+    assert difference.diff_table_versions(db.at(bookmark), db, "c") == difference.TableDifference(
         ["a", "b"], [deleted, changed], True
     )

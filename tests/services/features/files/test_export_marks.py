@@ -9,7 +9,7 @@ import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.policies.sql.splitting import EXPORT_END_MARK, EXPORT_START_MARK, file_statements
+from raylite.policies.sql.splitting import EXPORT_END_MARK, EXPORT_START_MARK, read_sql_file_statements
 
 SCHEMA = f"""
 CREATE TABLE t (a INTEGER PRIMARY KEY AUTOINCREMENT, b
@@ -49,7 +49,7 @@ def without_last_row(export):
 def test_cut_at_any_byte_is_reported_as_truncation(export):
     for size in range(1, len(export.rstrip())):
         with pytest.raises(raylite.StatementError, match=r"a\.sql is truncated"):
-            list(file_statements(io.BytesIO(export[:size]), "a.sql"))
+            list(read_sql_file_statements(io.BytesIO(export[:size]), "a.sql"))
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,7 @@ def test_load_reads_a_pipe_and_applies_defaults_and_triggers(database):
     ],
 )
 def test_failed_load_names_the_row_and_leaves_nothing(database, monkeypatch, clause, where):
-    monkeypatch.setattr(limits, "TABLE_LOAD_CHUNK_VALUES", 200)
+    monkeypatch.setattr(limits, "MAX_VALUES_PER_TABLE_LOAD_CHUNK", 200)
     database.exec(f"CREATE TABLE t (a UNIQUE {clause})")
     with pytest.raises(raylite.ConstraintError, match=where):
         database.load("t", pa.table({"a": [*range(250), 7, *range(300, 309)]}))
@@ -216,7 +216,7 @@ def test_commit_that_exceeds_its_timeout_is_not_repeated(database, monkeypatch):
 
 
 def test_write_dataset_refuses_a_local_system(monkeypatch):
-    monkeypatch.setattr(api, "is_local", lambda: True)
+    monkeypatch.setattr(api, "uses_in_process_system", lambda: True)
     with pytest.raises(raylite.NotAllowed, match="local"):
         raylite.write_dataset(None, "shop", "t")
 

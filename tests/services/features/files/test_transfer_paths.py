@@ -14,7 +14,7 @@ from tests.services.local_cli import cli, refusal
 import raylite
 from raylite.policies import limits
 from raylite.policies.errors import Interrupted, LimitExceeded, ParameterError, Unavailable
-from raylite.router.cli.files import INPUT_FILE, OUTPUT_FILE
+from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE, OUTPUT_FILE_PARAM_TYPE
 
 SQL = b"CREATE TABLE t(a);\nINSERT INTO t VALUES(1);\n"
 
@@ -74,7 +74,9 @@ def test_export_and_import_through_a_named_pipe(shop, fifo, kind):
     assert fifo.is_fifo()
 
 
-@pytest.mark.parametrize(("stream", "argument"), [("stdin", INPUT_FILE), ("stdout", OUTPUT_FILE)])
+@pytest.mark.parametrize(
+    ("stream", "argument"), [("stdin", INPUT_FILE_PARAM_TYPE), ("stdout", OUTPUT_FILE_PARAM_TYPE)]
+)
 def test_dash_is_refused_for_a_closed_stream(stream, argument):
     with patch(f"sys.{stream}", None), pytest.raises(click.BadParameter, match=f"{stream} is closed"):
         argument.convert("-", None, None)

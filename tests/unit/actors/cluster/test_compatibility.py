@@ -123,7 +123,7 @@ def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path):
     sent = cloudpickle.dumps(
         (
             compatibility.make_version_checked_task(),
-            compatibility.make_protocol_checking_actor_class(Registry),
+            compatibility.make_version_checking_actor_class(Registry),
         )
     )
     printed = subprocess.check_output([sys.executable, "-c", program], input=sent, cwd=tmp_path, timeout=60)
@@ -132,8 +132,8 @@ def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path):
 
 def test_work_runs_only_on_a_node_of_the_same_version():
     task, work = compatibility.make_version_checked_task(), pickle.dumps(partial(abs, -1))
-    assert task(compatibility.VERSION, work) == (compatibility.VERSION, 1)
-    assert task("another", work) == (compatibility.VERSION, None)
+    assert task(compatibility.RAYLITE_VERSION_STRING, work) == (compatibility.RAYLITE_VERSION_STRING, 1)
+    assert task("another", work) == (compatibility.RAYLITE_VERSION_STRING, None)
 
 
 def test_call_without_a_protocol_does_not_reach_the_service():
@@ -141,7 +141,7 @@ def test_call_without_a_protocol_does_not_reach_the_service():
         async def create(self, name):
             self.append(name)
 
-    actor = compatibility.make_protocol_checking_actor_class(Service)(Service, compatibility.old_client_error)
+    actor = compatibility.make_version_checking_actor_class(Service)(Service, compatibility.old_client_error)
     with pytest.raises(NotAllowed, match=f"{RELEASE} from raylite 0.1.0"):
         asyncio.run(actor.create("old"))
     asyncio.run(actor.create("new", protocol=PROTOCOL))
@@ -156,7 +156,7 @@ def second_node_answers(monkeypatch, answer):
     ray.remote()().options().remote.side_effect = [GOOD, OTHER]
     ray.wait.return_value = [GOOD, OTHER], []
     ray.get.side_effect = [
-        (compatibility.VERSION, DirectoryContents(first_registry_members=Members(()))),
+        (compatibility.RAYLITE_VERSION_STRING, DirectoryContents(first_registry_members=Members(()))),
         answer,
     ]
     monkeypatch.setattr(nodes, "ray", ray)
@@ -180,6 +180,6 @@ def test_later_node_of_another_version_is_reported_and_gets_no_actors(monkeypatc
     assert list(nodes.scan_data_directories(nodes.live_nodes(), "", failed)) == [GOOD]
     assert "raylite 0.1.0" in failed[OTHER]
     assert OTHER not in str(scheduling.actor_placement_options(sites=SITES))
-    second_node_answers(monkeypatch, (compatibility.VERSION, DirectoryContents()))
+    second_node_answers(monkeypatch, (compatibility.RAYLITE_VERSION_STRING, DirectoryContents()))
     nodes.scan_data_directories(nodes.live_nodes(), "", {})
     assert OTHER in str(scheduling.actor_placement_options(sites=SITES))

@@ -7,7 +7,7 @@ import pytest
 from raylite.actors.cluster import job_environment
 from raylite.actors.cluster.job_environment import (
     describe_inherited_env_fields,
-    runtime_env_for_system,
+    runtime_env_for_raylite_actors,
     runtime_env_overrides,
 )
 
@@ -16,11 +16,11 @@ CREDENTIALS = {"env_vars": {"AWS_SECRET_ACCESS_KEY": "secret"}}
 
 
 def test_files_are_dropped_and_credentials_kept():
-    assert runtime_env_for_system(FILES | CREDENTIALS, lambda: False) == CREDENTIALS
+    assert runtime_env_for_raylite_actors(FILES | CREDENTIALS, lambda: False) == CREDENTIALS
 
 
 def test_job_without_files_starts_no_worker_to_ask():
-    assert runtime_env_for_system(CREDENTIALS, pytest.fail) == CREDENTIALS
+    assert runtime_env_for_raylite_actors(CREDENTIALS, pytest.fail) == CREDENTIALS
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_job_without_files_starts_no_worker_to_ask():
     ],
 )
 def test_files_that_may_be_needed_are_kept(more, is_needed):
-    assert runtime_env_for_system(FILES | more, lambda: is_needed) == FILES | more
+    assert runtime_env_for_raylite_actors(FILES | more, lambda: is_needed) == FILES | more
 
 
 def test_file_that_a_variable_names_is_needed(tmp_path, monkeypatch):
@@ -41,8 +41,8 @@ def test_file_that_a_variable_names_is_needed(tmp_path, monkeypatch):
     folder.mkdir(parents=True)
     (folder / "key.json").touch()
     monkeypatch.chdir(folder)
-    assert job_environment._uses_job_files(("1", "key.json"))
-    assert not job_environment._uses_job_files(("1", "", str(tmp_path)))
+    assert job_environment._this_process_uses_job_files(("1", "key.json"))
+    assert not job_environment._this_process_uses_job_files(("1", "", str(tmp_path)))
 
 
 def test_later_job_starts_actors_with_the_systems_environment():

@@ -82,7 +82,7 @@ def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_th
     with pytest.raises(Unreachable, match="is running raylite in this data directory"):
         raylite.local(tmp_path)
     journal.close()
-    directory.wait_for_journal_locks()
+    directory.wait_until_journals_unlocked()
 
 
 def test_what_was_opened_in_a_system_that_was_left_says_so_at_once(tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_what_was_opened_in_a_system_that_was_left_says_so_at_once(tmp_path: Pat
 
 
 def test_a_forked_process_is_refused_at_once_and_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylite.router.client.process.process.connected_pid", 1)
+    monkeypatch.setattr("raylite.router.client.process.process.pid_that_joined_system", 1)
     monkeypatch.setattr(system, "disconnect_from_ray", pytest.fail)
     with pytest.raises(NotAllowed, match="spawn"):
         raylite.connect("shop")
@@ -106,15 +106,15 @@ def test_a_directory_that_takes_nothing_still_tells_whose_it_is(
     """Each look at the nodes wrote there, so that one full disk kept all followers from coming back."""
     directory = DataDirectory(tmp_path)
     record = directory.ensure_system_record()
-    directory.store_metadata(record, MEMBERS, 5)
+    directory.store_system_identity_and_followers(record, MEMBERS, 5)
 
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    directory.store_metadata(record, MEMBERS, 5)
+    directory.store_system_identity_and_followers(record, MEMBERS, 5)
     with pytest.raises(OSError, match="No space"):
-        directory.store_metadata(record, MEMBERS, 6)
+        directory.store_system_identity_and_followers(record, MEMBERS, 6)
     assert not [one for one in tmp_path.iterdir() if one.name.startswith(".")], "nothing is left half written"
 
 
@@ -141,7 +141,7 @@ def test_a_disk_that_fails_or_says_nothing_stops_a_first_start_alone(
     directory = DataDirectory(tmp_path)
     with pytest.raises(Unreachable, match=said):
         system.read_data_directories(directory, ())
-    directory.store_metadata(directory.ensure_system_record(), MEMBERS, 5)
+    directory.store_system_identity_and_followers(directory.ensure_system_record(), MEMBERS, 5)
     assert [one.id for one in system.read_data_directories(directory, ())[0]] == ["node-0"]
 
 

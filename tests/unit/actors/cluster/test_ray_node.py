@@ -101,7 +101,7 @@ def test_loopback_applies_only_while_the_embedded_node_starts(monkeypatch):
         ("localhost:6379", {"localhost:6379"}, "127.0.0.1:6379"),
         ("127.0.0.1:6379", {"127.0.0.1:6379", f"{OUTWARD}:6379"}, f"{OUTWARD}:6379"),
         ("127.0.0.1:6379", {f"{OUTWARD}:6379"}, f"{OUTWARD}:6379"),
-        (ray_node.with_loopback_alias("127.0.0.1:6379"), set(), "127.0.0.1:6379"),
+        (ray_node.zero_pad_loopback_ip("127.0.0.1:6379"), set(), "127.0.0.1:6379"),
         ("192.0.2.11:6379", set(), "192.0.2.11:6379"),
     ],
 )
@@ -129,4 +129,4 @@ def test_raylet_need_not_wait_for_an_agent_with_fixed_ports(grpc_port, added):
         f"--metrics-agent-port={grpc_port}",
         "--dashboard_agent_command=a --listen-port=20002",
     ]
-    assert ray_node._with_dashboard_agent_port(command) == command + added
+    assert ray_node._add_dashboard_agent_port_flag(command) == command + added

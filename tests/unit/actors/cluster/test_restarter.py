@@ -82,7 +82,7 @@ def ray(monkeypatch):
 def test_failed_actor_is_restarted_each_time_with_the_cause(ray, reason, cause):
     watching = ray.restarter()
     for _ in range(2):
-        ray.now += restarter.BACKOFF_RESET_SECONDS
+        ray.now += restarter.UPTIME_TO_RESET_BACKOFF_SECONDS
         ray.die("primary:shop", reason)
         watching.restart_dead_actors()
         assert "primary:shop" in ray.names
@@ -118,7 +118,7 @@ def test_actor_that_keeps_failing_at_its_start_is_restarted_ever_later(ray, monk
         return ray.now - died
 
     assert [delay(1) for _ in range(9)] == [0, 0.5, 1, 2, 4, 8, 16, 30, 30]
-    assert delay(restarter.BACKOFF_RESET_SECONDS) == 0
+    assert delay(restarter.UPTIME_TO_RESET_BACKOFF_SECONDS) == 0
 
 
 def test_new_restarter_restarts_what_died_before_it(ray):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.cluster import ray_actors
-from raylite.actors.cluster.ray_actors import ensure_spare_worker
+from raylite.actors.cluster.ray_actors import prestart_idle_ray_worker
 from raylite.policies.errors import Unreachable
 
 
@@ -40,25 +40,25 @@ def quiet_machine(monkeypatch):
 def test_busy_machine_gets_no_spare_process(mark, monkeypatch):
     monkeypatch.setattr(os, "getloadavg", lambda: (4.0 * os.cpu_count(), 0.0, 0.0))
     tasks = Tasks()
-    asyncio.run(ensure_spare_worker(mark, tasks))
+    asyncio.run(prestart_idle_ray_worker(mark, tasks))
     assert tasks.runs == 0
 
 
 def test_a_worker_that_was_started_for_the_task_leaves_another(mark: Path) -> None:
     tasks = Tasks(True)
-    asyncio.run(ensure_spare_worker(mark, tasks))
+    asyncio.run(prestart_idle_ray_worker(mark, tasks))
     assert tasks.runs == 1
 
 
 def test_a_spare_process_that_ran_the_task_is_replaced(mark: Path) -> None:
     tasks = Tasks(False, True)
-    asyncio.run(ensure_spare_worker(mark, tasks))
+    asyncio.run(prestart_idle_ray_worker(mark, tasks))
     assert tasks.runs == 2
 
 
 def test_it_is_given_up_in_the_end(mark: Path) -> None:
     tasks = Tasks(*[False] * 100)
-    asyncio.run(ensure_spare_worker(mark, tasks))
+    asyncio.run(prestart_idle_ray_worker(mark, tasks))
     assert tasks.runs < 5
 
 
@@ -67,8 +67,8 @@ def test_of_many_actors_that_begin_at_once_one_asks(mark: Path, monkeypatch: pyt
     tasks = Tasks()
 
     async def main() -> None:
-        await ensure_spare_worker(mark, tasks)
-        await asyncio.gather(*(ensure_spare_worker(mark, tasks) for _ in range(20)))
+        await prestart_idle_ray_worker(mark, tasks)
+        await asyncio.gather(*(prestart_idle_ray_worker(mark, tasks) for _ in range(20)))
 
     asyncio.run(main())
     assert tasks.runs == 2
@@ -79,7 +79,7 @@ def test_nobody_waits_for_what_was_asked_long_ago(mark: Path) -> None:
     mark.touch()
     os.utime(mark, (0, time.time() - 3600))
     tasks = Tasks()
-    asyncio.run(asyncio.wait_for(ensure_spare_worker(mark, tasks), 5))
+    asyncio.run(asyncio.wait_for(prestart_idle_ray_worker(mark, tasks), 5))
     assert tasks.runs == 1
 
 
@@ -87,6 +87,6 @@ def test_without_ray_or_a_directory_nothing_is_raised(mark: Path) -> None:
     async def fails() -> bool:
         raise Unreachable("Ray", "gone")
 
-    asyncio.run(ensure_spare_worker(mark, fails))
+    asyncio.run(prestart_idle_ray_worker(mark, fails))
     mark.parent.joinpath("file").write_text("")
-    asyncio.run(ensure_spare_worker(mark.parent / "file" / "spare", Tasks()))
+    asyncio.run(prestart_idle_ray_worker(mark.parent / "file" / "spare", Tasks()))

@@ -223,10 +223,12 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
     monkeypatch.setattr(nodes, "store_system_metadata", keep)
     monkeypatch.setattr(nodes, "store_registry_start_args", remember)
     monkeypatch.setattr(ray_actors, "find_actor_handle", nothing)
-    sites = scan_disks_and_start_followers((), settings, nothing, spare=False, scope=scope).follower_sites
+    sites = scan_disks_and_start_followers((), settings, nothing, spare=False, scope=scope).follower_locations
     assert kept == [first, later]
     assert len(sites) == 2
-    without = scan_disks_and_start_followers((), settings, nothing, spare=False, scope=scope).follower_sites
+    without = scan_disks_and_start_followers(
+        (), settings, nothing, spare=False, scope=scope
+    ).follower_locations
     assert [one.follower for one in without] == ["follower:0"], "nobody could note the number of a new one"
 
 
@@ -257,9 +259,9 @@ def test_a_registry_that_ray_starts_anew_knows_who_has_come_since_its_first_star
     monkeypatch.setattr(nodes, "store_system_metadata", lambda *_: 1)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
     monkeypatch.setattr(nodes, "store_registry_start_args", kept.append)
     monkeypatch.setattr(ray_actors, "find_actor_handle", lambda _: None)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
-    found = scan_disks_and_start_followers((first,), settings, lambda _: None, spare=False).follower_sites
+    found = scan_disks_and_start_followers((first,), settings, lambda _: None, spare=False).follower_locations
     assert late in found
-    found = scan_disks_and_start_followers((first,), settings, lambda _: None, spare=True).follower_sites
+    found = scan_disks_and_start_followers((first,), settings, lambda _: None, spare=True).follower_locations
     assert late in found
     assert kept[-1].sites == found
 

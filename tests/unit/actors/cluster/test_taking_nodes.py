@@ -48,7 +48,7 @@ class Cluster:
         monkeypatch.setattr(nodes, "scan_data_directories", self._holdings)
         self.metadata = {}
         monkeypatch.setattr(nodes, "store_system_metadata", self._keep)
-        monkeypatch.setattr(nodes, "store_metadata_through_followers", self._store)
+        monkeypatch.setattr(nodes, "store_system_metadata_via_followers", self._store)
         monkeypatch.setattr(nodes, "load_registry_start_args", lambda: self.plan)
         monkeypatch.setattr(nodes, "store_registry_start_args", lambda plan: setattr(self, "plan", plan))
         monkeypatch.setattr(nodes, "version_mismatched_nodes", list)
@@ -107,10 +107,10 @@ class Cluster:
 
     def wait(self, seconds=0.0):
         async def run():
-            await self.surveyor.check_nodes()
+            await self.surveyor.check_nodes_and_start_followers()
             for _ in range(int(seconds / 10)):
                 self.now += 10
-                await self.surveyor.check_nodes()
+                await self.surveyor.check_nodes_and_start_followers()
 
         asyncio.run(run())
 
@@ -129,7 +129,7 @@ class Cluster:
 
     @property
     def followers(self):
-        return Counter(site.node for site in asyncio.run(self.surveyor.available_follower_sites()))
+        return Counter(site.node for site in asyncio.run(self.surveyor.available_follower_locations()))
 
 
 def choices(**options):
@@ -218,7 +218,7 @@ def test_draining_node_is_made_up_for_at_once_and_runs_no_task(monkeypatch):
     cluster.drain("w0")
     assert (cluster.followers, cluster.tasks["w0"]) == ({"head": 2, "w1": 3}, tasks)
     assert cluster.surveyor.draining_node_ids == {"w0"}
-    assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.follower_sites_on_live_nodes())}
+    assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.followers_on_live_nodes())}
     assert choices(node="w0") == [{"w1"}, {"w1"}, {"w1", "head"}]
 
 

@@ -27,7 +27,7 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.storage.files import RealFileSystem
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_SNAPSHOT_CHUNK_BYTES, COLD_SNAPSHOT_TIMEOUT_SECONDS
@@ -72,8 +72,8 @@ def test_an_archive_begins_with_the_empty_database(archive: Archive, tmp_path: P
     held = archive.inspect()
     assert held is not None
     assert held.newest_restore_point.bookmark == initial_bookmark(DATABASE)
-    assert restored(archive, initial_bookmark(DATABASE), tmp_path / "r") == EMPTY_DATABASE
-    assert archive.upload_empty_snapshot(new_run()) == held.manifest, "the same at each call"
+    assert restored(archive, initial_bookmark(DATABASE), tmp_path / "r") == EMPTY_DATABASE_FILE_CONTENT
+    assert archive.upload_empty_database_snapshot(new_run()) == held.manifest, "the same at each call"
 
 
 @pytest.mark.parametrize("cuts", [[9, 10, COUNT], list(range(1, COUNT + 1))])

@@ -12,7 +12,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.backup import copy_store, verify_backup
 from raylite.actors.cold.marker import OwnerMarker
-from raylite.actors.features.extensions import READER_EXTENSIONS
+from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.policies.errors import ForeignDirectory, Unreachable
 
 
@@ -62,7 +62,7 @@ def test_interrupted_after_any_write_a_backup_gives_back_what_it_gave_and_the_ne
         target.crash_at = None
         assert restored(Archive(target, DATABASE), held.newest_restore_point.bookmark, tmp_path / "cut")
         copy_store(source, target, silent)
-        found = verify_backup(target, DATABASE, tmp_path, READER_EXTENSIONS)
+        found = verify_backup(target, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS)
         assert (found.bookmark, found.problems) == (str(newest.newest_restore_point.bookmark), ())
 
 
@@ -72,7 +72,7 @@ def test_a_backup_that_misses_a_part_is_not_proven(log: Log, tmp_path: Path) -> 
     first_behind = sorted(name for name in source.objects if "/log/" in name)[-2]
     source.delete(first_behind)
     assert "missing or corrupt" in " ".join(
-        verify_backup(source, DATABASE, tmp_path, READER_EXTENSIONS).problems
+        verify_backup(source, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS).problems
     )
 
 
@@ -93,7 +93,7 @@ def test_what_cold_storage_has_lost_stays_in_a_backup(log: Log, tmp_path: Path) 
         source.delete(name)
     copy_store(source, target, silent)
     assert target.objects == whole
-    assert not verify_backup(target, DATABASE, tmp_path, READER_EXTENSIONS).problems
+    assert not verify_backup(target, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS).problems
 
 
 def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> None:
@@ -115,8 +115,8 @@ def test_a_corrupt_backup_and_an_empty_one_are_noticed(log: Log, tmp_path: Path)
     for name, (data, _) in list(store.objects.items()):
         if "/chunks/" in name or "/log/" in name:
             store.change(name, bytes(len(data)))
-    (problem,) = verify_backup(store, DATABASE, tmp_path, READER_EXTENSIONS).problems
+    (problem,) = verify_backup(store, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS).problems
     assert "corrupt data in cold storage" in problem
-    assert verify_backup(store, "another", tmp_path, READER_EXTENSIONS).problems == (
+    assert verify_backup(store, "another", tmp_path, READ_CONNECTION_EXTENSIONS).problems == (
         "no snapshot of this database was found",
     )

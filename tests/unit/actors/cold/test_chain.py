@@ -112,8 +112,8 @@ def test_a_chain_reaches_as_far_as_any_way_does(world: tuple[Pool, list[Line]]) 
             (one.bookmark.epoch, one.bookmark.sequence, one.ends_entry)
             for one in reachable(pool, start).values()
         ]
-        assert chain.end_sort_key == max(ends)
-        assert (chain.end_position.epoch, chain.end_position.sequence) == chain.end_sort_key[:2]
+        assert chain.end_position_sort_key == max(ends)
+        assert (chain.end_position.epoch, chain.end_position.sequence) == chain.end_position_sort_key[:2]
 
 
 @given(worlds())

@@ -62,7 +62,7 @@ def test_put_returns_once_the_object_exists(s3, statuses, requests):
 
 
 def test_put_fails_after_repeated_conflicts(s3):
-    s3.statuses = [409, 404] * limits.PUT_CONFLICT_MAX_ATTEMPTS
+    s3.statuses = [409, 404] * limits.OBJECT_PUT_CONFLICT_MAX_ATTEMPTS
     with pytest.raises(Unreachable, match="was not stored"):
         s3.store.put("name", b"data")
     assert not s3.statuses
@@ -73,7 +73,7 @@ def rescued(tmp_path):
     """Yield a store with one rescued segment, and the name of that segment in the log."""
     store = MemoryStore()
     archive = Archive(RecoveryStagingStore(store, DATABASE), DATABASE)
-    archive.upload_empty_snapshot(new_run())
+    archive.upload_empty_database_snapshot(new_run())
     with Log(tmp_path / "log") as log:
         log.begin()
         log.grow(2, 100)

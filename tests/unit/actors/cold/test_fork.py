@@ -92,7 +92,7 @@ def test_a_fork_of_a_fork_needs_what_both_have(parent: Archive, log: Log, tmp_pa
     own.fill(100)
     upload(archive, own, [2])
     second = fork(archive, "5ec0", own.position(2), clock)
-    assert second.ancestor_database_ids == {DATABASE, FORK}
+    assert second.fork_ancestor_database_ids == {DATABASE, FORK}
     assert len(second.ancestor_log_ranges) == 2
     for owner in (DATABASE, FORK):
         assert parent.store.read(fork_retention_pin_name(owner, "5ec0")) is not None

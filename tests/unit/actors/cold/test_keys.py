@@ -14,7 +14,7 @@ from raylite.actors.cold.catch_up import catch_up
 from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import FilePageSource
-from raylite.actors.core.idempotency import IdempotencyKeys, encode_keyed_outcomes
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_records
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.generation import DatabaseFileGeneration
@@ -28,7 +28,7 @@ def log(tmp_path: Path) -> Iterator[Log]:
     """A log with a write that has a key, and one more entry."""
     with Log(tmp_path / "log") as made:
         made.begin()
-        made.empty(2, encode_keyed_outcomes([KEY + b"it was done"]))
+        made.empty(2, encode_idempotency_records([KEY + b"it was done"]))
         made.fill(100)
         yield made
 
@@ -45,14 +45,14 @@ def test_a_restore_knows_what_segments_say_and_what_the_snapshot_says(log: Log, 
     archive = begun()
     upload(archive, log, [len(log.entries)])
     first = restored(archive, log, tmp_path / "first")
-    assert keys_of(first).find_outcome(KEY) == b"it was done"
+    assert keys_of(first).find_write_result(KEY) == b"it was done"
     with FilePageSource(tmp_path / "first", first) as pages:
         archive.upload_snapshot(pages, new_run())
     before = len(log.entries)
-    log.empty(3, encode_keyed_outcomes([LATER]))
+    log.empty(3, encode_idempotency_records([LATER]))
     upload(archive, log, [len(log.entries)], before)
     keys = keys_of(restored(archive, log, tmp_path / "second"))
-    assert (keys.find_outcome(KEY), keys.find_outcome(LATER), keys.evicted_through_sequence) == (
+    assert (keys.find_write_result(KEY), keys.find_write_result(LATER), keys.evicted_through_sequence) == (
         b"it was done",
         b"",
         0,
@@ -63,9 +63,9 @@ def test_a_file_that_is_made_from_cold_storage_begins_with_them(log: Log, tmp_pa
     archive = begun()
     upload(archive, log, [len(log.entries)])
     directory = DatabaseDirectory.create_and_lock(tmp_path / "primary", 0)
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     generation.set_applied_position(msgspec.structs.replace(log.start, digest=b"of another." + b"!"))
     made = catch_up(archive, generation)
     assert made.applied_position == log.end
-    assert made.idempotency_keys.find_outcome(KEY) == b"it was done"
+    assert made.idempotency_keys.find_write_result(KEY) == b"it was done"
     directory.unlock()

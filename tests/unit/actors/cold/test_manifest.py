@@ -83,9 +83,9 @@ def forged(struct_: msgspec.Struct, magic: bytes, data: st.DataObject) -> bytes:
 def test_a_manifest_is_read_as_it_was_written() -> None:
     store = MemoryStore()
     assert write_manifest(store, FORKED) == FORKED
-    assert FORKED.ancestor_database_ids == {PARENT}
+    assert FORKED.fork_ancestor_database_ids == {PARENT}
     assert FORKED.required_object_names == {str(one.name) for one in FORKED.chunks} | {str(SEGMENT)}
-    assert (FORKED.snapshot_chunk_bytes, FORKED.ancestor_log_bytes) == (5900, 4000)
+    assert (FORKED.snapshot_chunk_bytes, FORKED.fork_ancestor_log_bytes) == (5900, 4000)
 
 
 def test_of_two_manifests_of_one_position_the_first_stays() -> None:
@@ -164,12 +164,12 @@ def test_any_body_is_corruption_and_nothing_worse(body: bytes) -> None:
 
 
 def unsealed(magic: bytes, data: bytes, kind: type[T]) -> T:
-    return codec.decode_object(magic, data, kind, "here")
+    return codec.decode_single_envelope(magic, data, kind, "here")
 
 
 def test_a_manifest_under_another_s_name_is_corruption() -> None:
     store = MemoryStore()
-    made = Archive(store, "07e2").upload_empty_snapshot(new_run())
+    made = Archive(store, "07e2").upload_empty_database_snapshot(new_run())
     store.put(str(FORKED.snapshot_state.name), made.encode())
     with pytest.raises(Corrupt, match="does not match its object name"):
         read_manifest(store, FORKED.snapshot_state.name)

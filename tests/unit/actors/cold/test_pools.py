@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raylite.actors.cold import connections, marker, pools
-from raylite.actors.cold.access import ArchiveWorker, RevocableArchiveAccess
+from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonExecutor
 from raylite.policies.errors import ForeignDirectory, Unreachable
@@ -53,7 +53,7 @@ def test_at_most_two_restore_checks_run_at_once():
     running, most = [], []
 
     async def drill():
-        async with pools.acquire_test_restore_slot():
+        async with pools.acquire_restore_check_slot():
             running.append(None)
             most.append(len(running))
             await asyncio.sleep(0.005)
@@ -73,7 +73,7 @@ def test_marker_check_is_shared_until_it_expires(tmp_path, monkeypatch):
     store = connections.connect(address, "old")
     marker.take_over_store(open_store(address), marker.OwnerMarker("new"), "old")
     assert connections.connect(address, "old") is store
-    now[0] += connections.OWNER_CHECK_CACHE_SECONDS
+    now[0] += connections.STORE_OWNERSHIP_CHECK_TTL_SECONDS
     with pytest.raises(ForeignDirectory):
         connections.connect(address, "old")
 
@@ -89,5 +89,5 @@ def test_running_job_sends_no_request_after_the_fence(tmp_path):
         store.put("objects/after", b"")
 
     with pytest.raises(Unreachable, match="the primary stopped"):
-        asyncio.run(ArchiveWorker(access, pools.create_maintenance_executor()).run_in_thread(job))
+        asyncio.run(ArchiveJobRunner(access, pools.create_maintenance_executor()).run_in_thread(job))
     assert [path.name for path in (tmp_path / "objects").iterdir()] == ["before"]

@@ -30,7 +30,7 @@ from raylite.actors.cold.recovery import (
 from raylite.actors.core.history import LogHistory
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt
-from raylite.policies.limits import RECOVERY_EPOCH_JUMP
+from raylite.policies.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
 from raylite.policies.quorum import Member, Members
 from raylite.policies.rebuilt import RecoveryPoint
 
@@ -66,7 +66,7 @@ def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs
     found = plan_recovery(archive)
     assert (found.bookmark, found.time_us) == (str(log.position(10)), log.entries[9].time_us)
     assert found.epochs == ((1, 1), (2, 5), (5, 9))
-    assert found.epoch == 5 + RECOVERY_EPOCH_JUMP
+    assert found.epoch == 5 + EPOCHS_SKIPPED_ON_COLD_RECOVERY
     upload_epoch_start_entry(archive, found, new_run())
     base = log_start_after_recovery(found, MEMBERS)
     assert (base.position.epoch, base.position.sequence) == (found.epoch, 11)
@@ -182,7 +182,7 @@ def attempts(store: MemoryStore, found: RecoveryPoint) -> Iterator[int]:
 def test_what_was_never_uploaded_begins_empty_and_says_so(tmp_path: Path) -> None:
     archive = Archive(MemoryStore(), DATABASE)
     found = plan_recovery(archive)
-    assert found == RecoveryPoint(str(initial_bookmark(DATABASE)), 0, (), RECOVERY_EPOCH_JUMP)
+    assert found == RecoveryPoint(str(initial_bookmark(DATABASE)), 0, (), EPOCHS_SKIPPED_ON_COLD_RECOVERY)
     upload_epoch_start_entry(archive, found, new_run())
     assert position_of(found).sequence == 1
     held = archive.inspect()
@@ -224,6 +224,6 @@ def test_a_second_rebuild_goes_on_above_the_first(log: Log) -> None:
     upload_epoch_start_entry(archive, first, new_run())
     second = plan_recovery(archive)
     assert second.bookmark == str(position_of(first))
-    assert second.epoch == first.epoch + RECOVERY_EPOCH_JUMP
+    assert second.epoch == first.epoch + EPOCHS_SKIPPED_ON_COLD_RECOVERY
     base = log_start_after_recovery(second, MEMBERS)
     assert [epoch for epoch, _ in base.epoch_table] == [1, 2, first.epoch, second.epoch]

@@ -78,7 +78,7 @@ class Family:
         end, image = self.ends[CHILD]
         self._fork(path, CHILD, GRANDCHILD, end, image)
         stranger = Archive(self.store, OTHER)
-        stranger.upload_empty_snapshot(new_run())
+        stranger.upload_empty_database_snapshot(new_run())
         stranger.upload_segment(other.start, other.chunks())
         self.ends[OTHER] = (other.end, other.image)
         self.store.time += 2 * DAY
@@ -331,7 +331,7 @@ class World:
     async def make(self, database_id: str, fork: Fork | None = None) -> DatabaseEntry:
         entry = DatabaseEntry(database_id, database_id, None, "enam", (), "auto", self.now_us(), fork)
         await self.catalogue.insert(entry)
-        Archive(self.store, database_id).upload_empty_snapshot(new_run())
+        Archive(self.store, database_id).upload_empty_database_snapshot(new_run())
         return entry
 
 
@@ -359,16 +359,16 @@ def test_objects_go_a_retention_after_the_deletion_and_the_note_when_followers_w
         world.store.time += COLD_RETENTION_SECONDS - 1
         await world.removal.run(["follower:0"], world.now_us())
         await world.look()
-        assert (await world.notes(), world.removal.has_pending_tombstones) == ([OTHER], True)
+        assert (await world.notes(), world.removal.may_have_databases_to_drop) == ([OTHER], True)
         await world.removal.run(["follower:0"], world.now_us())
-        assert not world.removal.has_pending_tombstones, "followers have nothing, cold storage has"
+        assert not world.removal.may_have_databases_to_drop, "followers have nothing, cold storage has"
         assert of(world.store, OTHER)
         world.store.time += 1
         await world.look()
         assert not of(world.store, OTHER)
         assert await world.notes() == []
         await world.catalogue.delete(await world.make(CHILD), world.now_us())
-        world.removal.has_pending_tombstones = True
+        world.removal.may_have_databases_to_drop = True
         world.store.time += COLD_RETENTION_SECONDS
         await world.look()
         assert not of(world.store, CHILD)
@@ -428,9 +428,9 @@ def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_pat
         assert await world.notes() == []
         await world.catalogue.insert(DatabaseEntry(GRANDCHILD, "made", None, "enam", (), "auto", 1, begun))
         world.store.time += UNREFERENCED_OBJECT_GRACE_SECONDS
-        world.removal.has_pending_tombstones = False
+        world.removal.may_have_databases_to_drop = False
         await world.look()
-        assert (await world.notes(), world.removal.has_pending_tombstones) == ([CHILD], True)
+        assert (await world.notes(), world.removal.may_have_databases_to_drop) == ([CHILD], True)
         with pytest.raises(NotAllowed, match=r"creating the fork .* after its deadline"):
             await world.catalogue.insert(DatabaseEntry(CHILD, "late", None, "enam", (), "auto", 1, begun))
         assert [one.name for one in await world.catalogue.list_databases()] == [DATABASE, "made"]
@@ -459,7 +459,7 @@ def test_what_is_not_kept_any_more_does_not_come_back_empty(tmp_path: Path) -> N
     async def case(world: World) -> None:
         entry = await world.make(DATABASE)
         await world.catalogue.delete(entry, world.now_us())
-        former = await world.catalogue.find_last_deleted(DATABASE)
+        former = await world.catalogue.find_last_deleted_database(DATABASE)
         assert former is not None
         assert (await world.cold.fork_deleted_database(former, CHILD)).parent == DATABASE
         world.store.time += COLD_RETENTION_SECONDS

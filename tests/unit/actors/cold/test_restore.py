@@ -37,7 +37,7 @@ from raylite.actors.cold.past import TimeTravelFileCache
 from raylite.actors.cold.restore import map_with_read_ahead, restore, restore_by_plan
 from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.cold.snapshot import FilePageSource
-from raylite.actors.cold.timeline import entry_at_time
+from raylite.actors.cold.timeline import restore_point_at_time
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
@@ -184,7 +184,7 @@ def test_a_restored_file_is_read_by_sqlite_as_it_was(archive: Archive, log: Log,
 def test_pages_beyond_the_database_are_corruption(tmp_path: Path) -> None:
     """What verifies and still cannot be: the digest proves who wrote it, not that it makes sense."""
     archive = Archive(MemoryStore(), DATABASE)
-    start = archive.upload_empty_snapshot(new_run()).snapshot_state.bookmark
+    start = archive.upload_empty_database_snapshot(new_run()).snapshot_state.bookmark
     header = ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, PAGE_SIZE, 2)
     archive.upload_segment(start, [encode(header, ChunkPages([3], [bytes(PAGE_SIZE)]))])
     held = archive.inspect()
@@ -198,7 +198,9 @@ def test_a_plan_that_does_not_lead_to_its_goal_gives_no_state(
 ) -> None:
     plan = archive.plan_restore(log.end)
     short = SegmentChain(
-        plan.segment_chain.start_position, plan.segment_chain.ranges[:-1], plan.segment_chain.end_sort_key
+        plan.segment_chain.start_position,
+        plan.segment_chain.ranges[:-1],
+        plan.segment_chain.end_position_sort_key,
     )
     with pytest.raises(Corrupt, match="ended at a different bookmark"):
         restore_by_plan(
@@ -322,7 +324,7 @@ def test_a_copy_that_may_hold_more_than_cold_storage_goes_on_from_what_it_has(
     upload(archive, log, [3, 5])
     directory = DatabaseDirectory.create_and_lock(tmp_path / "copy", 0)
     generation = catch_up_file_to_entry(
-        archive, DatabaseFileGeneration.create_from_previous(directory, DATABASE), log.position(3)
+        archive, DatabaseFileGeneration.take_over_previous_file(directory, DATABASE), log.position(3)
     )
     generation.set_replay_target_position(log.end)
     assert catch_up(archive, generation) is generation
@@ -361,7 +363,9 @@ def test_a_whole_life_on_a_real_store(
     assert (held.newest_restore_point.bookmark, held.problems) == (log.end, ())
     for count in (1, 5, 6, 7, COUNT):
         assert restored(again, log.position(count), tmp_path / "r") == log.entries[count - 1].image
-        assert entry_at_time(again, log.entries[count - 1].time_us, NOW_US).bookmark == log.position(count)
+        assert restore_point_at_time(again, log.entries[count - 1].time_us, NOW_US).bookmark == log.position(
+            count
+        )
     made = fork(again, "f02c", log.position(9), lambda: 0.0)
     image = restored(Archive(store, "f02c"), made.snapshot_state.bookmark, tmp_path / "r")
     assert image == log.entries[8].image
@@ -385,7 +389,7 @@ def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archi
             missing.store.read("databases/x")
         there = Archive(server.open(monkeypatch, seconds=2), DATABASE)
         assert there.inspect() is None
-    for attempt in (there.inspect, lambda: there.upload_empty_snapshot(new_run())):
+    for attempt in (there.inspect, lambda: there.upload_empty_database_snapshot(new_run())):
         with pytest.raises(Unreachable):
             attempt()
 

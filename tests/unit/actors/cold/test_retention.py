@@ -29,8 +29,8 @@ from raylite.actors.cold.manifest import SnapshotState, read_manifest
 from raylite.actors.cold.names import fork_retention_pin_name
 from raylite.actors.cold.retention import RetentionPass, RetentionResult
 from raylite.actors.cold.snapshot import write_snapshot
-from raylite.actors.cold.timeline import entry_at_time, restorable_range
-from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
+from raylite.actors.cold.timeline import restorable_range, restore_point_at_time
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
 from raylite.policies.limits import (
@@ -85,7 +85,7 @@ def check_kept(store: MemoryStore, log: Log, path: Path, days: int = 30) -> None
     for day in range(DAYS - days + 1, DAYS + 1, 4):
         count = day * PER_DAY
         assert restored(archive, log.position(count), path) == log.entries[count - 1].image
-        found = entry_at_time(archive, log.entries[count - 1].time_us, NOW_US)
+        found = restore_point_at_time(archive, log.entries[count - 1].time_us, NOW_US)
         assert found.bookmark == log.position(count)
     for count in (1, 9, 21):
         try:
@@ -122,7 +122,7 @@ def test_a_second_retention_pass_finds_nothing_and_reads_no_chunk_again(store: M
 
     store.fail = note
     again = RetentionPass(
-        Archive(store, DATABASE), lambda: store.time, checked=keeper.verified_snapshot_name
+        Archive(store, DATABASE), lambda: store.time, checked=keeper.last_verified_snapshot_name
     ).delete_expired_history()
     assert (
         again.deleted_snapshot_count,
@@ -284,7 +284,7 @@ def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Lo
     snapshot = archive.upload_snapshot(
         ImagePages(SnapshotState(FORK, own.end, own.time_us, len(image) // PAGE_SIZE), image), new_run()
     )
-    assert snapshot.ancestor_database_ids == set()
+    assert snapshot.fork_ancestor_database_ids == set()
     store.time += COLD_RETENTION_SECONDS + DAY
     assert retention(store, FORK).delete_expired_history().deleted_snapshot_count == 1
     assert fork_retention_pin_name(DATABASE, FORK) in store.objects
@@ -356,7 +356,7 @@ def test_a_fork_of_a_fork_that_is_made_during_a_retention_pass_keeps_what_its_pa
             store.fail = lambda _operation, _name: None
             fork(Archive(store, FORK), "5ec0", made.snapshot_state.bookmark, lambda: 0.0)
             state = SnapshotState(FORK, Bookmark(1, 2, made.snapshot_state.bookmark.history, bytes(12)), 0, 1)
-            write_snapshot(store, ImagePages(state, EMPTY_DATABASE), None, new_run())
+            write_snapshot(store, ImagePages(state, EMPTY_DATABASE_FILE_CONTENT), None, new_run())
             store.delete(str(made.snapshot_state.name))
 
     store.fail = move_on

@@ -19,7 +19,7 @@ from raylite.actors.cold.names import (
     SnapshotName,
     archive_folder,
     fork_retention_pin_name,
-    listing_start_key,
+    name_prefix_for_log_position,
 )
 from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, decode_segment, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
@@ -266,7 +266,7 @@ def test_names_of_segments_are_read_as_they_were_written(
 def test_names_sort_as_history_does(one: Bookmark, other: Bookmark) -> None:
     first, second = (str(SnapshotName(DATABASE, position, 7)) for position in (one, other))
     assert (first < second) == (one < other) or one == other
-    prefix = f"{archive_folder(DATABASE)}/snapshots/{listing_start_key(one)}"
+    prefix = f"{archive_folder(DATABASE)}/snapshots/{name_prefix_for_log_position(one)}"
     assert prefix < first
     if (other.epoch, other.sequence) < (one.epoch, one.sequence):
         assert second < prefix

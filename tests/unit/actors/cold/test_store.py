@@ -13,7 +13,7 @@ from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
 from tests.unit.cold_world import MemoryStore
 from tests.unit.s3_server import Server
 
-from raylite.actors.cold.folder_store import FolderStore, FsyncCalls, open_store
+from raylite.actors.cold.folder_store import FolderStore, Fsyncer, open_store
 from raylite.actors.cold.marker import (
     OwnerMarker,
     check_store_owner,
@@ -156,7 +156,7 @@ def test_one_system_comes_after_another_and_the_last_one_s_it_is(store: Store) -
 # The folder
 
 
-class Recorded(FsyncCalls):
+class Recorded(Fsyncer):
     """Real syncs, of which one may fail, with what was there at each."""
 
     def __init__(self, root: Path, fails: str = "", error: int = errno.EIO) -> None:

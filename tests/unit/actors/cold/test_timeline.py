@@ -22,7 +22,7 @@ from tests.unit.cold_world import (
 )
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.timeline import entry_at_time, restorable_range
+from raylite.actors.cold.timeline import restorable_range, restore_point_at_time
 from raylite.policies.errors import Corrupt, ParameterError
 
 SEED = 20_261_123
@@ -101,14 +101,14 @@ def test_a_hundred_times_find_the_newest_entry_that_is_not_later(hour: Hour) -> 
     times += [one.time_us + more for one in chance.sample(entries, 20) for more in (0, 1)]
     for time_us in times:
         expected = [one for one in entries if one.time_us <= time_us][-1]
-        found = entry_at_time(hour.archive, time_us, NOW_US)
+        found = restore_point_at_time(hour.archive, time_us, NOW_US)
         assert (found.bookmark, found.time_us) == (expected.position, expected.time_us)
 
 
 def test_a_time_before_all_that_is_kept_is_refused_with_what_is_kept(hour: Hour) -> None:
     first = hour.log.entries[0]
     with pytest.raises(ParameterError, match=r"is before the earliest restore point \(2027-01-15T08:00:"):
-        entry_at_time(hour.archive, first.time_us - 1, NOW_US)
+        restore_point_at_time(hour.archive, first.time_us - 1, NOW_US)
     assert first.time_us > START_US
 
 
@@ -120,7 +120,7 @@ def test_the_span_is_from_the_first_entry_to_the_last(hour: Hour) -> None:
 
 def test_what_has_no_archive_has_no_times() -> None:
     with pytest.raises(Corrupt, match="no snapshot of this database"):
-        entry_at_time(Archive(MemoryStore(), DATABASE), START_US, NOW_US)
+        restore_point_at_time(Archive(MemoryStore(), DATABASE), START_US, NOW_US)
 
 
 def test_below_the_oldest_snapshot_nothing_is_found(hour: Hour) -> None:
@@ -133,6 +133,6 @@ def test_below_the_oldest_snapshot_nothing_is_found(hour: Hour) -> None:
         kept.store.delete(str(name))
     oldest = snapshots[2][0]
     assert restorable_range(kept).oldest_restore_point.bookmark == oldest.bookmark
-    assert entry_at_time(kept, oldest.time_us, NOW_US).time_us == oldest.time_us
+    assert restore_point_at_time(kept, oldest.time_us, NOW_US).time_us == oldest.time_us
     with pytest.raises(ParameterError):
-        entry_at_time(kept, oldest.time_us - 1, NOW_US)
+        restore_point_at_time(kept, oldest.time_us - 1, NOW_US)

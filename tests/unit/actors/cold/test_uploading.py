@@ -22,10 +22,10 @@ from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.limits import (
-    COLD_LONGEST_RETRY_SECONDS,
-    COLD_RETRY_SECONDS,
     COLD_SEGMENT_BYTES,
     COLD_SEGMENT_SECONDS,
+    COLD_STORAGE_FIRST_RETRY_SECONDS,
+    COLD_STORAGE_MAX_RETRY_SECONDS,
     COLD_WAITING_BYTES,
 )
 
@@ -118,8 +118,8 @@ def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() ->
                 "the failed attempt may have left something"
             )
             core.on_archive_inspected(position(5), position(5), 10, now)
-    assert waits[:4] == [COLD_RETRY_SECONDS * 2**n for n in range(4)]
-    assert waits[-1] == COLD_LONGEST_RETRY_SECONDS
+    assert waits[:4] == [COLD_STORAGE_FIRST_RETRY_SECONDS * 2**n for n in range(4)]
+    assert waits[-1] == COLD_STORAGE_MAX_RETRY_SECONDS
     assert core.begin_attempt(now) == UploadSegmentAction(position(5), COLD_SEGMENT_BYTES // 4), (
         "less may arrive in time"
     )
@@ -407,7 +407,7 @@ def test_a_part_of_a_large_entry_that_nobody_has_any_more_is_noticed(log: Log) -
 
         world.source.read = trimmed  # type: ignore[method-assign]
         world.confirm(len(log.entries))
-        await world.wait(world.uploader.missing_log_entries_event.is_set)
+        await world.wait(world.uploader.source_log_gap_event.is_set)
         await world.stop()
 
     run(work)
@@ -522,11 +522,11 @@ def test_while_the_store_fails_it_says_so_and_goes_on_once_it_works(
         with pytest.raises(Unreachable, match=part):
             await world.uploader.flush(log.position(10), 5)
         await asyncio.sleep(3600)
-        assert 3600 / COLD_LONGEST_RETRY_SECONDS <= len(puts) < 150
+        assert 3600 / COLD_STORAGE_MAX_RETRY_SECONDS <= len(puts) < 150
         assert world.held[-1] == log.start
         assert world.uploader.state().oldest_pending_entry_age_seconds > 3600
         world.store.fail = lambda _operation, _name: None
-        await world.wait(lambda: world.held[-1] == log.position(10), 2 * COLD_LONGEST_RETRY_SECONDS)
+        await world.wait(lambda: world.held[-1] == log.position(10), 2 * COLD_STORAGE_MAX_RETRY_SECONDS)
         state = world.uploader.state()
         assert (state.failure_reason, state.pending_upload_bytes, state.archived_bookmark) == (
             "",
@@ -645,9 +645,9 @@ def test_no_segment_has_a_time_that_falls_and_the_last_one_of_each_shows_it(
     clock = iter([one * 1_000_000 for one in times])
     writer = LogEntryWriter(1, START, 0, lambda: next(clock))
     chunks = [
-        made.data_source
+        made.encoded_bytes_or_wal_chunk
         for _ in times
-        if isinstance((made := writer.create_empty_entry()).data_source, bytes)
+        if isinstance((made := writer.create_empty_entry()).encoded_bytes_or_wal_chunk, bytes)
     ]
     assert chunks_before_clock_regression(chunks, held * 1_000_000) == chunks[:first]
 

@@ -200,10 +200,10 @@ def test_a_leader_is_told_of_a_full_disk_in_answer_to_each_request_that_it_count
 
 def test_a_leader_is_missed_when_the_lease_that_it_was_given_is_over_and_was_not_released() -> None:
     log = core.FollowerLog(DATABASE, "a.1", StoredLog(LogIndex(START, MEMBERS)), promised=1, started=0.0)
-    assert log.lease_overdue_seconds(100.0) == 0.0
+    assert log.seconds_since_lease_expired(100.0) == 0.0
     beat = m.Append(DATABASE, "a.1", 1, 1, directory(1), START, [], START, START)
     log.receive(beat, None, 10.0)
-    assert log.lease_overdue_seconds(11.0) == 0.0
-    assert log.lease_overdue_seconds(13.0 + DEFAULT_CONFIG.lease_seconds) == 3.0
+    assert log.seconds_since_lease_expired(11.0) == 0.0
+    assert log.seconds_since_lease_expired(13.0 + DEFAULT_CONFIG.lease_seconds) == 3.0
     log.receive(m.ReleaseLease(DATABASE, "a.1", 1), None, 15.0)
-    assert log.lease_overdue_seconds(100.0) == 0.0
+    assert log.seconds_since_lease_expired(100.0) == 0.0

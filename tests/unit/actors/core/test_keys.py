@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.idempotency import IdempotencyKeys, encode_keyed_outcomes
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_records
 from raylite.policies.errors import Corrupt
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
 
@@ -18,10 +18,15 @@ def key(number: int) -> bytes:
 
 def test_a_write_is_known_by_its_key_with_what_came_of_it() -> None:
     keys = IdempotencyKeys()
-    keys.add_encoded_outcomes(1, encode_keyed_outcomes([key(1) + b"one row", key(4) + b"no row"]))
-    keys.add_encoded_outcomes(2, b"")
-    keys.add_encoded_outcomes(3, encode_keyed_outcomes([key(3)]))
-    assert [keys.find_outcome(key(number)) for number in (1, 2, 3, 4)] == [b"one row", None, b"", b"no row"]
+    keys.add_encoded_write_results(1, encode_idempotency_records([key(1) + b"one row", key(4) + b"no row"]))
+    keys.add_encoded_write_results(2, b"")
+    keys.add_encoded_write_results(3, encode_idempotency_records([key(3)]))
+    assert [keys.find_write_result(key(number)) for number in (1, 2, 3, 4)] == [
+        b"one row",
+        None,
+        b"",
+        b"no row",
+    ]
 
 
 @given(
@@ -36,9 +41,11 @@ def test_whatever_is_not_remembered_is_known_to_be_forgotten(
     outcomes: dict[bytes, tuple[int, bytes]] = {}
     for sequence, entry in enumerate(entries, 1):
         notes = [(key(10 * sequence + at), outcome) for at, outcome in enumerate(entry)]
-        keys.add_encoded_outcomes(sequence, encode_keyed_outcomes([one + outcome for one, outcome in notes]))
+        keys.add_encoded_write_results(
+            sequence, encode_idempotency_records([one + outcome for one, outcome in notes])
+        )
         outcomes.update({one: (sequence, outcome) for one, outcome in notes})
-    known = {one: outcome for one in outcomes if (outcome := keys.find_outcome(one)) is not None}
+    known = {one: outcome for one in outcomes if (outcome := keys.find_write_result(one)) is not None}
     assert all(outcomes[one][1] == outcome for one, outcome in known.items())
     last_gone = max((sequence for one, (sequence, _) in outcomes.items() if one not in known), default=0)
     for since in range(len(entries) + 1):
@@ -51,15 +58,19 @@ def test_whatever_is_not_remembered_is_known_to_be_forgotten(
 
 def test_they_come_back_from_their_bytes_and_go_on() -> None:
     keys = IdempotencyKeys(4)
-    keys.add_encoded_outcomes(5, encode_keyed_outcomes([key(5) + b"done"]))
+    keys.add_encoded_write_results(5, encode_idempotency_records([key(5) + b"done"]))
     again = IdempotencyKeys.decode(keys.encode(), 9)
-    again.add_encoded_outcomes(10, encode_keyed_outcomes([key(10)]))
-    assert (again.evicted_through_sequence, again.find_outcome(key(5)), again.find_outcome(key(10))) == (
+    again.add_encoded_write_results(10, encode_idempotency_records([key(10)]))
+    assert (
+        again.evicted_through_sequence,
+        again.find_write_result(key(5)),
+        again.find_write_result(key(10)),
+    ) == (
         4,
         b"done",
         b"",
     )
-    assert keys.find_outcome(key(10)) is None
+    assert keys.find_write_result(key(10)) is None
 
 
 def test_without_bytes_all_up_to_that_entry_is_forgotten() -> None:
@@ -71,15 +82,15 @@ def test_without_bytes_all_up_to_that_entry_is_forgotten() -> None:
 def test_damaged_bytes_are_refused() -> None:
     with pytest.raises(Corrupt):
         IdempotencyKeys.decode(b"\xc1", 9)
-    for notes in (b"\xc1", encode_keyed_outcomes([b"short"])):
+    for notes in (b"\xc1", encode_idempotency_records([b"short"])):
         with pytest.raises(Corrupt):
-            IdempotencyKeys().add_encoded_outcomes(1, notes)
+            IdempotencyKeys().add_encoded_write_results(1, notes)
 
 
 def test_a_copy_goes_its_own_way() -> None:
     keys = IdempotencyKeys()
-    keys.copy().add_encoded_outcomes(1, encode_keyed_outcomes([key(1)]))
-    assert keys.find_outcome(key(1)) is None
+    keys.copy().add_encoded_write_results(1, encode_idempotency_records([key(1)]))
+    assert keys.find_write_result(key(1)) is None
 
 
 @pytest.mark.parametrize(
@@ -104,7 +115,7 @@ def test_notes_that_no_log_up_to_that_entry_can_have_are_refused(
 def test_a_key_that_comes_again_counts_once() -> None:
     keys = IdempotencyKeys(max_bytes=2 * IDEMPOTENCY_KEY_BYTES)
     for sequence in (1, 2, 3):
-        keys.add_encoded_outcomes(sequence, encode_keyed_outcomes([key(1)]))
-    keys.add_encoded_outcomes(4, encode_keyed_outcomes([key(2)]))
-    assert keys.find_outcome(key(1)) == b""
+        keys.add_encoded_write_results(sequence, encode_idempotency_records([key(1)]))
+    keys.add_encoded_write_results(4, encode_idempotency_records([key(2)]))
+    assert keys.find_write_result(key(1)) == b""
     assert not keys.may_have_evicted_keys_since(3)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import FetchChunks
+from raylite.actors.core.catch_up import FetchChunksFromFollower
 from raylite.actors.core.leader import Leader, ProposeMembers
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.takeover import AdoptedLog
@@ -62,7 +62,7 @@ def test_a_follower_on_a_slow_connection_goes_on_within_a_large_entry() -> None:
 
     def mismatch() -> object:
         (fetch,) = leader.on_reply(b, m.LogMismatch(DATABASE, 9, 2, start, start), 0.0)
-        assert isinstance(fetch, FetchChunks)
+        assert isinstance(fetch, FetchChunksFromFollower)
         return fetch.after_position
 
     assert mismatch() == start

@@ -12,7 +12,7 @@ from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core.chunk import Chunk, EntryKind
 from raylite.actors.core.log import StoredLog
-from raylite.actors.core.log_index import LogIndex, RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation, LogIndex
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
@@ -126,11 +126,13 @@ def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_chunks_to_the_d
         initial_bookmark(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))]
     )
     held = StoredLog(LogIndex(initial_bookmark(DATABASE), None, chunks), chunks[-1].position)
-    held.log_index.record_locations += [RecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)]
+    held.log_index.chunk_journal_locations += [
+        JournalRecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)
+    ]
     held.evict_index_before_segment(20)
     assert len(held.log_index.chunks) == 9
-    assert held.log_base_with_metadata is not None
-    assert (held.base_position, held.log_base_with_metadata.members) == (
+    assert held.log_start_with_metadata is not None
+    assert (held.base_position, held.log_start_with_metadata.members) == (
         initial_bookmark(DATABASE),
         members_of("a,b,c"),
     )

@@ -29,30 +29,30 @@ def hear(log: FollowerLog, epoch: int, now: float) -> None:
 def test_a_primary_is_missed_from_the_end_of_its_lease_on() -> None:
     log = follower()
     hear(log, 1, 10.0)
-    assert log.lease_overdue_seconds(10.0 + DEFAULT_CONFIG.lease_seconds) == 0
-    assert log.lease_overdue_seconds(10.0 + 2 * DEFAULT_CONFIG.lease_seconds) == pytest.approx(
+    assert log.seconds_since_lease_expired(10.0 + DEFAULT_CONFIG.lease_seconds) == 0
+    assert log.seconds_since_lease_expired(10.0 + 2 * DEFAULT_CONFIG.lease_seconds) == pytest.approx(
         DEFAULT_CONFIG.lease_seconds
     )
     hear(log, 1, 20.0)
-    assert log.lease_overdue_seconds(20.0 + DEFAULT_CONFIG.lease_seconds) == 0
+    assert log.seconds_since_lease_expired(20.0 + DEFAULT_CONFIG.lease_seconds) == 0
 
 
 @pytest.mark.parametrize("promised", [0, 3])
 def test_nobody_is_missed_who_was_not_heard_since_the_start(promised: int) -> None:
-    assert follower(promised=promised).lease_overdue_seconds(1000.0) == 0
+    assert follower(promised=promised).seconds_since_lease_expired(1000.0) == 0
 
 
 def test_whoever_released_his_lease_is_not_missed() -> None:
     log = follower()
     hear(log, 1, 10.0)
     log.receive(m.ReleaseLease("db", "mine", 1), None, 11.0)
-    assert log.lease_overdue_seconds(1000.0) == 0
+    assert log.seconds_since_lease_expired(1000.0) == 0
 
 
 def test_a_successor_that_never_came_is_missed_like_the_one_before() -> None:
     log = follower()
     hear(log, 1, 10.0)
     log.receive(m.Promise("db", "mine", 1, 2, "another"), None, 10.0 + DEFAULT_CONFIG.lease_seconds)
-    assert log.lease_overdue_seconds(10.0 + 2 * DEFAULT_CONFIG.lease_seconds) > 0
+    assert log.seconds_since_lease_expired(10.0 + 2 * DEFAULT_CONFIG.lease_seconds) > 0
     hear(log, 2, 20.0)
-    assert log.lease_overdue_seconds(20.0 + DEFAULT_CONFIG.lease_seconds) == 0
+    assert log.seconds_since_lease_expired(20.0 + DEFAULT_CONFIG.lease_seconds) == 0

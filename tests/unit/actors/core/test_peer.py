@@ -37,10 +37,10 @@ def busy(state: PeerState, now: float) -> PeerProgress:
 def test_a_new_peer_is_away_and_is_sent_nothing() -> None:
     peer = PeerProgress("a/1", Member("a", "1"), START, 0.0)
     assert not peer.is_connected
-    assert not peer.can_send(1 << 20)
+    assert not peer.can_send_chunks(1 << 20)
     assert not peer.was_message_sent_since_probe(5)
     assert not peer.is_heartbeat_due(100.0)
-    assert not peer.should_retry_fetch()
+    assert not peer.should_retry_catch_up_fetch()
     assert not peer.is_reply_overdue(100.0)
 
 
@@ -82,22 +82,22 @@ def test_an_answer_to_one_message_says_nothing_of_when_earlier_ones_renewed() ->
 
 def test_only_so_many_bytes_are_on_their_way() -> None:
     peer = streaming()
-    assert peer.can_send(100)
+    assert peer.can_send_chunks(100)
     peer.record_send(2, 60, 0.0)
-    assert peer.can_send(100)
+    assert peer.can_send_chunks(100)
     peer.record_send(3, 60, 0.0)
-    assert not peer.can_send(100)
+    assert not peer.can_send_chunks(100)
     peer.record_ack(2, 0.1, lease_granted=True)
-    assert peer.can_send(100)
+    assert peer.can_send_chunks(100)
     peer.disconnect()
-    assert not peer.can_send(100)
+    assert not peer.can_send_chunks(100)
 
 
 @pytest.mark.parametrize("state", [PeerState.PROBING, PeerState.CATCHING_UP])
 def test_nothing_is_streamed_to_a_peer_of_which_it_is_not_known_what_it_holds(state: PeerState) -> None:
     peer = busy(state, 0.0)
     assert peer.state is state
-    assert not peer.can_send(1 << 20)
+    assert not peer.can_send_chunks(1 << 20)
     assert not peer.is_heartbeat_due(10.0)
 
 
@@ -114,12 +114,16 @@ def test_answers_to_what_was_sent_before_a_probe_are_not_expected() -> None:
 def test_what_was_read_for_a_peer_is_what_its_next_answer_should_be_to() -> None:
     peer = streaming()
     peer.start_catch_up(START, 1.0)
-    peer.record_forwarded_chunks(5, START, 1.0)
-    assert (peer.catch_up_position, peer.last_forwarded_position) == (START, START)
+    peer.record_catch_up_chunks_sent(5, START, 1.0)
+    assert (peer.catch_up_fetch_start_position, peer.last_catch_up_position_sent) == (START, START)
     assert not peer.was_message_sent_since_probe(4)
     assert peer.was_message_sent_since_probe(5)
     peer.start_streaming_from(4, START)
-    assert (peer.catch_up_position, peer.last_forwarded_position, peer.next_chunk_ordinal) == (None, None, 4)
+    assert (
+        peer.catch_up_fetch_start_position,
+        peer.last_catch_up_position_sent,
+        peer.next_chunk_ordinal,
+    ) == (None, None, 4)
 
 
 def test_a_peer_is_stuck_when_the_oldest_message_has_no_answer_and_nothing_else_was_heard() -> None:
@@ -153,33 +157,33 @@ def test_a_heartbeat_is_due_when_nothing_was_sent_for_a_while() -> None:
 def test_a_read_that_came_to_nothing_is_tried_again_unless_the_disk_is_full() -> None:
     peer = streaming()
     peer.start_catch_up(START, 0.0)
-    assert not peer.should_retry_fetch()
-    peer.record_failed_fetch()
-    assert peer.should_retry_fetch()
+    assert not peer.should_retry_catch_up_fetch()
+    peer.record_failed_catch_up_fetch()
+    assert peer.should_retry_catch_up_fetch()
     peer.record_disk_full(0.0)
-    assert not peer.should_retry_fetch()
+    assert not peer.should_retry_catch_up_fetch()
     assert peer.is_heartbeat_due(1.0)
     peer.record_ack(9, 1.0, lease_granted=True, has_space=True)
-    assert peer.should_retry_fetch()
+    assert peer.should_retry_catch_up_fetch()
 
 
 def test_a_full_peer_gets_nothing_until_it_says_that_there_is_room() -> None:
     peer = streaming()
     peer.record_disk_full(1.0)
     assert (peer.has_low_disk_space, peer.is_disk_full, peer.last_reply_at) == (True, True, 1.0)
-    assert not peer.can_send(100)
+    assert not peer.can_send_chunks(100)
     peer.record_ack(2, 2.0, lease_granted=True, has_space=False)
     assert (peer.has_low_disk_space, peer.is_disk_full) == (True, True)
     peer.record_ack(3, 3.0, lease_granted=True, has_space=True)
     assert (peer.has_low_disk_space, peer.is_disk_full) == (False, False)
-    assert peer.can_send(100)
+    assert peer.can_send_chunks(100)
 
 
 def test_a_peer_with_little_room_is_still_sent_what_there_is() -> None:
     peer = streaming()
     peer.record_ack(2, 2.0, lease_granted=True, has_space=False)
     assert (peer.has_low_disk_space, peer.is_disk_full) == (True, False)
-    assert peer.can_send(100)
+    assert peer.can_send_chunks(100)
 
 
 def test_who_answers_anything_does_not_refuse_any_more() -> None:

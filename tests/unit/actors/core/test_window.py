@@ -63,10 +63,10 @@ def check(window: ChunkWindow, everything: list[Chunk]) -> None:
     assert window.start_position == positions[window.first_ordinal]
     assert window.first_ordinal == 0 or everything[window.first_ordinal - 1].is_last_in_entry
     assert window.size_bytes == sum(chunk.size_bytes for chunk in everything[window.first_ordinal :])
-    assert [window.ordinal_after(position) for position in positions] == [
+    assert [window.chunk_ordinal_after_position(position) for position in positions] == [
         ordinal if ordinal in inside else None for ordinal in range(len(positions))
     ]
-    assert [window.position_before(ordinal) for ordinal in inside] == [
+    assert [window.position_before_chunk(ordinal) for ordinal in inside] == [
         positions[ordinal] for ordinal in inside
     ]
     assert (

@@ -12,7 +12,7 @@ from tests.unit.actors.follower.test_records import members, positions
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import entries, first_needed
 
-from raylite.actors.core.log_index import RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower.checkpoint import (
     Checkpoint,
@@ -100,8 +100,8 @@ def holding(oldest: int | None) -> RecoveredLog:
     """A database whose first piece is in that segment; it has none if that is None."""
     state = RecoveredLog("a")
     if oldest is not None:
-        state.apply_change(StoreFollowerJoined("incarnation"), RecordLocation(oldest, 0, 1))
-        state.apply_change(entries("a", 1)[0].change, RecordLocation(oldest, 1, 1))
+        state.apply_change(StoreFollowerJoined("incarnation"), JournalRecordLocation(oldest, 0, 1))
+        state.apply_change(entries("a", 1)[0].change, JournalRecordLocation(oldest, 1, 1))
     return state
 
 

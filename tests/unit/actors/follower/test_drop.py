@@ -55,7 +55,7 @@ def test_a_follower_that_was_told_knows_nothing_any_more_and_never_joins_again()
         number = getattr(message, "number", 0)
         assert effects == [core.SendReply(None, m.NoSuchLog("db", number, False, True))]
     assert not log.tick(100.0)
-    assert log.lease_overdue_seconds(100.0) == 0
+    assert log.seconds_since_lease_expired(100.0) == 0
 
 
 def test_one_that_gave_the_database_up_drops_it_all_the_same() -> None:
@@ -107,7 +107,7 @@ def _encoded(members: Members | None) -> bytes:
     return msgspec.msgpack.encode(members)
 
 
-LATER_US = int(limits.RESEND_LOG_DROP_DELAY_SECONDS * 1_000_000)
+LATER_US = int(limits.DROP_LOG_REQUEST_RESEND_SECONDS * 1_000_000)
 
 
 def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_back() -> None:
@@ -131,7 +131,7 @@ def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_
         assert sorted(told.heard) == everyone
         assert not table.rows
         await removal.run(everyone, LATER_US)
-        assert not removal.has_pending_tombstones
+        assert not removal.may_have_databases_to_drop
 
     asyncio.run(rounds())
 

@@ -23,7 +23,7 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import LogBase, RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation, LogBase
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined, encode_record_fields
@@ -70,7 +70,7 @@ def test_what_was_written_is_recovered_with_all_that_a_follower_needs() -> None:
     )
     assert index.members is not None
     chunks = [record.change.chunk for record in made if isinstance(record.change, StoreChunk)]
-    assert (index.chunks, index.record_locations) == (chunks, locations[3:6])
+    assert (index.chunks, index.chunk_journal_locations) == (chunks, locations[3:6])
 
 
 def test_chunks_are_read_back_at_once_after_a_rotation_and_after_a_start() -> None:
@@ -191,7 +191,7 @@ def test_a_database_that_was_dropped_stays_so_and_is_never_joined_again() -> Non
         )
         assert not journal.recovered_logs["b"].is_database_deleted
     with pytest.raises(Corrupt):
-        held.apply_change(StoreFollowerJoined("again"), RecordLocation(1, 0, 0))
+        held.apply_change(StoreFollowerJoined("again"), JournalRecordLocation(1, 0, 0))
     journal.write([JournalRecord("a", StoreFollowerJoined("again"))])
     journal.sync()
     assert reopened(disk, journal).recovered_logs["a"].is_database_deleted
@@ -437,7 +437,7 @@ def test_a_start_on_a_full_disk_serves_reads_and_refuses_writes() -> None:
     journal = reopened(disk, journal)
     held = journal.recovered_logs["a"]
     assert len(held.log_index.chunks) == count
-    assert journal.read_chunk(held.log_index.record_locations[-1])
+    assert journal.read_chunk(held.log_index.chunk_journal_locations[-1])
     with pytest.raises(StorageFull):
         journal.write(made[count : count + 40])
 
@@ -494,7 +494,7 @@ def test_a_real_disk_that_is_full_is_told_apart_from_one_that_fails(small_disk: 
     journal.sync()
     journal.close()
     journal = Journal.open(small_disk, OWNER, segment_bytes=256 << 10)
-    locations = journal.recovered_logs["a"].log_index.record_locations
+    locations = journal.recovered_logs["a"].log_index.chunk_journal_locations
     assert len(locations) == count > 10
     assert journal.read_chunk(locations[-1])
     filler.unlink()

@@ -24,7 +24,7 @@ from tests.unit.log_model import (
     trimmed,
 )
 
-from raylite.actors.core.log_index import RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower.checkpoint import Checkpoint
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import JournalRecord
@@ -41,7 +41,7 @@ class Life:
         self.certain: State = {}
         self.uncertain: list[JournalRecord] = []
         self._stored: dict[str, RecoveredLog] = {}
-        self._written: list[tuple[JournalRecord, RecordLocation]] = []
+        self._written: list[tuple[JournalRecord, JournalRecordLocation]] = []
         self._reached = 0
 
     def start(self) -> Journal:

@@ -12,7 +12,7 @@ from tests.unit.log_model import DIRECTORY, begin, entries, observe, opened, pos
 
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode, parse_chunk_metadata
 from raylite.actors.core.log_effects import StoreChunk, StoreDatabaseDeleted, StorePromisedEpoch
-from raylite.actors.core.log_index import RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import (
     RECORD_HEADER_BYTES,
@@ -22,7 +22,7 @@ from raylite.actors.follower.records import (
     encode_record_fields,
 )
 from raylite.actors.follower.segment import (
-    BLOCK_BYTES,
+    DISK_BLOCK_BYTES,
     FIRST_RECORD_OFFSET,
     list_segment_numbers,
     segment_path,
@@ -35,10 +35,10 @@ def segment(number: int) -> Path:
     return segment_path(DIRECTORY, number)
 
 
-def stored(disk: Disk, *batches: list[JournalRecord]) -> list[list[RecordLocation]]:
+def stored(disk: Disk, *batches: list[JournalRecord]) -> list[list[JournalRecordLocation]]:
     """One life that writes these batches, each synced, and says so on disk at its end."""
     journal = opened(disk)
-    found: list[list[RecordLocation]] = []
+    found: list[list[JournalRecordLocation]] = []
     for batch in batches:
         found.append(journal.write(batch))
         journal.sync()
@@ -50,7 +50,7 @@ def given_up(journal: Journal) -> set[str]:
     return {database for database, held in journal.recovered_logs.items() if held.is_discarded_as_corrupt}
 
 
-def three_segments(disk: Disk) -> tuple[RecordLocation, ...]:
+def three_segments(disk: Disk) -> tuple[JournalRecordLocation, ...]:
     """Databases old, a, b: `old` in segment 1 alone, a and b in segment 2, b in segment 3; b's and a's in 2."""
     stored(disk, begin("old") + entries("old", 2))
     (found,) = stored(disk, begin("a") + begin("b") + entries("a", 2) + entries("b", 2))
@@ -162,7 +162,7 @@ def test_one_damaged_copy_of_a_segments_header_harms_nothing() -> None:
     disk = Disk()
     three_segments(disk)
     expected = observe(opened(disk.copy()))
-    for start in (0, BLOCK_BYTES):
+    for start in (0, DISK_BLOCK_BYTES):
         for offset in range(start, start + 52):
             copy = disk.copy()
             for number in (1, 2, 3):
@@ -174,7 +174,7 @@ def test_one_damaged_copy_of_a_segments_header_harms_nothing() -> None:
 def test_both_headers_damaged_gives_up_all_that_was_known_by_then(number: int, lost: set[str]) -> None:
     disk = Disk()
     three_segments(disk)
-    for start in (0, BLOCK_BYTES):
+    for start in (0, DISK_BLOCK_BYTES):
         disk.flip(segment(number), start + 5)
     for _ in range(2):
         journal = opened(disk)
@@ -288,7 +288,7 @@ def test_reading_a_damaged_chunk_raises() -> None:
         disk.flip(segment(1), offset)
     assert len(journal.read_chunk(location)) > 512
     with pytest.raises(Corrupt, match="invalid record header"):
-        journal.read_chunk(RecordLocation(1, location.offset + 1, location.size_bytes - 1))
+        journal.read_chunk(JournalRecordLocation(1, location.offset + 1, location.size_bytes - 1))
 
 
 def test_a_block_that_the_disk_cannot_read_is_damage_and_spares_databases_elsewhere() -> None:
@@ -318,7 +318,7 @@ def test_a_journal_of_a_later_version_is_refused_and_left_alone() -> None:
     content = disk.bytes_of(segment(1))
     fixed = bytearray(content[:48])
     fixed[4] = 2
-    for start in (0, BLOCK_BYTES):
+    for start in (0, DISK_BLOCK_BYTES):
         for index, byte in enumerate(bytes(fixed) + struct.pack(">I", zlib.crc32(fixed))):
             disk.flip(segment(1), start + index, byte ^ content[start + index])
     before = disk.bytes_of(segment(1))

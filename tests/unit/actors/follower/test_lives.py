@@ -15,7 +15,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.log_effects import StoreChunk
 from raylite.actors.core.log_index import LogBase
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.quorum import Member, Members
@@ -55,7 +55,7 @@ class Leader:
         if self._random.random() < 0.03:
             await self._contradict(life)
 
-    def say(self, life: Life) -> list[asyncio.Future[Payload]]:
+    def say(self, life: Life) -> list[asyncio.Future[WireMessage]]:
         """Some requests; they are answered later."""
         steps = (self._write, self._write, self._write, self._confirm, self._reign, self._trim, self._rebase)
         return [life.ask(self._random.choice(steps)()) for _ in range(self._random.randint(1, 4))]
@@ -154,7 +154,7 @@ async def state(life: Life, database: str) -> object:
 def test_the_next_life_goes_on_with_all_that_the_one_before_had(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "JOURNAL_INDEXED_SEGMENTS", seed % 3 + 1)
+    monkeypatch.setattr(limits, "JOURNAL_SEGMENTS_INDEXED_IN_MEMORY", seed % 3 + 1)
     random, disk = Random(seed), Disk(seed)
     leaders = [Leader(random, database) for database in DATABASES]
 
@@ -184,7 +184,7 @@ def test_power_that_fails_before_the_answers_takes_nothing_that_was_committed(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Segments may have gone in that very turn, and a checkpoint says what was in them."""
-    monkeypatch.setattr(limits, "JOURNAL_INDEXED_SEGMENTS", 1)
+    monkeypatch.setattr(limits, "JOURNAL_SEGMENTS_INDEXED_IN_MEMORY", 1)
     random, disk = Random(seed), Disk(seed)
     leaders = [Leader(random, database) for database in DATABASES]
 

@@ -12,7 +12,7 @@ from tests.unit.log_model import DIRECTORY, begin, entries, opened
 from raylite.actors.follower import checkpoint, quarantine
 from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import Checkpoint
-from raylite.actors.follower.records import JournalRecord, RecordFields
+from raylite.actors.follower.records import EncodedRecordFields, JournalRecord
 from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
 
@@ -31,7 +31,7 @@ def damaged(part="record"):
         disk.flip(path, last.offset + last.size_bytes - 1)
     elif part == "header":
         disk.flip(path, 9)
-        disk.flip(path, segments.BLOCK_BYTES + 9)
+        disk.flip(path, segments.DISK_BLOCK_BYTES + 9)
     else:
         checkpoint.write(disk, DIRECTORY, Checkpoint(1, ()))
         disk.flip(path := DIRECTORY / checkpoint.CHECKPOINT_FILE_NAME, 12)
@@ -92,7 +92,9 @@ def later_chunk(disk, patch):
 
 
 def later_kind(disk, patch):
-    patch.setattr("raylite.actors.follower.journal.encode_record_fields", lambda _: RecordFields(99, b"new"))
+    patch.setattr(
+        "raylite.actors.follower.journal.encode_record_fields", lambda _: EncodedRecordFields(99, b"new")
+    )
     stored(disk, begin("new"))
 
 
@@ -107,7 +109,7 @@ def later_segment(disk, patch):
 
 
 def later_checkpoint(disk, patch):
-    patch.setattr(checkpoint, "_VERSION", 9)
+    patch.setattr(checkpoint, "_CHECKPOINT_FORMAT_VERSION", 9)
 
 
 @pytest.mark.parametrize("write", [later_chunk, later_kind, later_record, later_segment, later_checkpoint])

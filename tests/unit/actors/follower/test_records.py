@@ -25,26 +25,26 @@ from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.records import (
     ENCODED_LOG_POSITION_BYTES,
     SYNC_MARK_RECORD,
+    EncodedRecordFields,
     JournalChange,
     JournalRecord,
     RecordEncoder,
-    RecordFields,
     RecordHeader,
     RecordKind,
     StoreFollowerJoined,
     decode_journal_change,
-    decode_position,
+    decode_log_position,
     decode_record_header,
     encode_record_fields,
 )
 from raylite.actors.follower.segment import (
-    BLOCK_BYTES,
+    DISK_BLOCK_BYTES,
     FIRST_RECORD_OFFSET,
     SegmentHeader,
     decode_header,
     encode_header,
 )
-from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_ID_BYTES, Bookmark, initial_bookmark
+from raylite.policies.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.quorum import Member, Members
 
@@ -53,8 +53,8 @@ positions = st.builds(
     Bookmark,
     st.integers(0, (1 << 32) - 1),
     st.integers(0, (1 << 64) - 1),
-    st.binary(min_size=HISTORY_ID_BYTES, max_size=HISTORY_ID_BYTES),
-    st.binary(min_size=DIGEST_BYTES, max_size=DIGEST_BYTES),
+    st.binary(min_size=DATABASE_ID_HASH_BYTES, max_size=DATABASE_ID_HASH_BYTES),
+    st.binary(min_size=LOG_DIGEST_BYTES, max_size=LOG_DIGEST_BYTES),
 )
 members = st.builds(
     Members, st.lists(st.builds(Member, st.text(), st.text()), max_size=5).map(tuple[Member, ...])
@@ -115,9 +115,9 @@ def test_a_chunk_is_its_place_and_its_bytes(position: Bookmark, encoded: bytes) 
     data = encoder.to_bytes()
     head = head_of(data, 0, 0)
     assert parts.size_bytes == len(data) == head.end_offset
-    assert decode_position(memoryview(data)[head.payload_offset :]) == position
+    assert decode_log_position(memoryview(data)[head.payload_offset :]) == position
     with pytest.raises(Corrupt, match="27 bytes"):
-        decode_position(memoryview(data)[head.payload_offset :][:27])
+        decode_log_position(memoryview(data)[head.payload_offset :][:27])
     assert data[head.payload_offset + ENCODED_LOG_POSITION_BYTES :] == encoded
 
 
@@ -165,8 +165,8 @@ def test_a_segments_header_is_read_from_either_copy_and_only_under_its_own_numbe
     encoded = encode_header(header)
     assert len(encoded) == FIRST_RECORD_OFFSET
     assert decode_header(encoded, 9) == header
-    assert decode_header(bytes(BLOCK_BYTES) + encoded[BLOCK_BYTES:], 9) == header
-    assert decode_header(encoded[:BLOCK_BYTES], 9) == header
+    assert decode_header(bytes(DISK_BLOCK_BYTES) + encoded[DISK_BLOCK_BYTES:], 9) == header
+    assert decode_header(encoded[:DISK_BLOCK_BYTES], 9) == header
     assert decode_header(encoded, 8) is None
     for short in (b"", encoded[:40], bytes(FIRST_RECORD_OFFSET)):
         assert decode_header(short, 9) is None
@@ -184,7 +184,7 @@ def test_a_record_of_a_later_version_is_refused_not_taken_for_damage() -> None:
 
 def test_a_record_of_a_database_whose_id_is_no_text_is_no_record() -> None:
     encoder = RecordEncoder(1, b"saltsalt", 0, 0, set())
-    encoder.add(RecordFields(RecordKind.LOG_DISCARDED, b"\xff\xfe"))
+    encoder.add(EncodedRecordFields(RecordKind.LOG_DISCARDED, b"\xff\xfe"))
     assert decode_record_header(memoryview(encoder.to_bytes()), 0, 0, b"saltsalt") is None
 
 

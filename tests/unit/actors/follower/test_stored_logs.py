@@ -25,13 +25,13 @@ from tests.unit.log_model import (
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_effects import StoreLogBase
-from raylite.actors.core.log_index import LogBase, RecordLocation
+from raylite.actors.core.log_index import JournalRecordLocation, LogBase
 from raylite.actors.follower import checkpoint
-from raylite.actors.follower.checkpoint import make_tombstone
+from raylite.actors.follower.checkpoint import make_deleted_database_entry
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined
 from raylite.actors.follower.segment import segment_path
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import WriteBatcher
 from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import StorageFailed
@@ -47,14 +47,14 @@ class Life:
 
     def __init__(self, disk: Disk, segment_bytes: int = 24 << 10) -> None:
         self.crashes: list[BaseException] = []
-        self.answers: list[Payload] = []
+        self.answers: list[WireMessage] = []
         self.journal = opened(disk, segment_bytes=segment_bytes)
         self.logs = LogStore(
             self.journal, self._hold, self.crashes.append, WriteBatcher(asyncio.get_running_loop())
         )
         self._reading = set[asyncio.Task[None]]()
 
-    def _answered(self, answer: asyncio.Future[Payload]) -> None:
+    def _answered(self, answer: asyncio.Future[WireMessage]) -> None:
         if not answer.cancelled():
             self.answers.append(answer.result())
 
@@ -68,9 +68,9 @@ class Life:
         if not task.cancelled() and (error := task.exception()):
             self.crashes.append(error)
 
-    def ask(self, message: m.FollowerRequest) -> asyncio.Future[Payload]:
+    def ask(self, message: m.FollowerRequest) -> asyncio.Future[WireMessage]:
         """Its answer, which may wait."""
-        answer: asyncio.Future[Payload]
+        answer: asyncio.Future[WireMessage]
         received = self.logs.receive(message)
         if isinstance(received, asyncio.Future):
             answer = received
@@ -104,7 +104,7 @@ def play(disk: Disk, body: Callable[[Life], Awaitable[None]]) -> Life:
     return asyncio.run(main())
 
 
-def numbers(answers: list[Payload]) -> list[int]:
+def numbers(answers: list[WireMessage]) -> list[int]:
     """Of which appends these are the answers."""
     return [one.number for one in answers if isinstance(one, m.Appended)]
 
@@ -224,7 +224,7 @@ def test_a_full_disk_takes_no_append_and_changes_no_log_and_goes_on_once_there_i
         disk.capacity = 0
         joined, end = await life.ask(m.Join("b")), initial_bookmark("b")
         assert isinstance(joined, m.Joined)
-        answers: list[Payload] = []
+        answers: list[WireMessage] = []
         for one in map(chunk_of, entries("b", 60)):
             position = one.chunk.position
             sent = m.Append(
@@ -341,12 +341,12 @@ def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_ser
 def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_are_gone(begins: bool) -> None:
     """What is left of it could be the end of another one, whose beginning is in the checkpoint."""
     disk, positions = Disk(), [initial_bookmark("b"), *map(position_of, entries("b", 3))]
-    written: list[tuple[JournalRecord, RecordLocation]] = []
+    written: list[tuple[JournalRecord, JournalRecordLocation]] = []
 
     async def body(life: Life) -> None:
         write = life.journal.write
 
-        def noting(records: Sequence[JournalRecord]) -> list[RecordLocation]:
+        def noting(records: Sequence[JournalRecord]) -> list[JournalRecordLocation]:
             locations = write(records)
             written.extend(zip(records, locations, strict=True))
             return locations
@@ -410,9 +410,9 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
         life.logs.tick(now)
         assert life.journal.oldest_segment == life.journal.newest_segment
         whole = checkpoint_of(
-            life.logs._logs.values(),
+            life.logs._logs_by_database.values(),
             life.journal.oldest_segment,
-            map(make_tombstone, life.logs._deleted_databases),
+            map(make_deleted_database_entry, life.logs._deleted_databases),
         )
         found = checkpoint.read(disk, DIRECTORY)
         assert found is not None
@@ -458,10 +458,10 @@ def test_compaction_waits_for_an_untrimmed_log_and_visits_no_idle_one(
         life.logs.tick(30.0)
         with monkeypatch.context() as patch:
             for name in ("idle", "late"):
-                patch.delattr(life.logs._logs[name], "stored_log")  # any visit raises
+                patch.delattr(life.logs._logs_by_database[name], "stored_log")  # any visit raises
             await life.ask(m.Join("new"))
             life.logs.tick(40.0)
-        monkeypatch.delattr(life.logs._logs["idle"], "stored_log")
+        monkeypatch.delattr(life.logs._logs_by_database["idle"], "stored_log")
         await life.ask(pinning)
         life.logs.tick(50.0)
         assert life.journal.oldest_segment == life.journal.newest_segment

@@ -28,7 +28,7 @@ class Service:
         self.may_stop.set()
         hosting.host.started.append(self)
 
-    def share_totals_with_host(self, _totals):
+    def share_statistics_with_host_actor(self, _totals):
         pass
 
     async def up(self):
@@ -97,7 +97,7 @@ def test_delayed_assignments_change_nothing(in_host):
 
 
 def test_delayed_assignment_is_ignored_after_its_close_was_forgotten(in_host, monkeypatch):
-    monkeypatch.setattr(guests, "MAX_CLOSED_GUEST_RECORDS", 2)
+    monkeypatch.setattr(guests, "MAX_REMEMBERED_CLOSED_GUESTS", 2)
 
     async def case(host):
         await host.assign(2, closed="a")
@@ -110,17 +110,17 @@ def test_delayed_assignment_is_ignored_after_its_close_was_forgotten(in_host, mo
 
 def test_failed_guest_is_fenced_at_once_and_restarts_only_with_a_newer_list(in_host):
     async def case(host):
-        await host.assign(1, "ab", complete=True, request=host.guests.pending_registry_sync_id)
-        first, earlier = host.started[0], host.guests.pending_registry_sync_id
+        await host.assign(1, "ab", complete=True, request=host.guests.pending_assignments_request_id)
+        first, earlier = host.started[0], host.guests.pending_assignments_request_id
         first.environment.request_exit()
         assert first.is_fenced
         await asyncio.sleep(30)
         await host.assign(2, "ab", complete=True, request=earlier)
         assert host.running == ["b"]
-        await host.assign(3, "ab", complete=True, request=host.guests.pending_registry_sync_id)
+        await host.assign(3, "ab", complete=True, request=host.guests.pending_assignments_request_id)
         first.environment.crash(Unreachable("a", "a late fault of the first run"))
         assert sorted(host.running) == ["a", "b"]
-        assert not host.guests.pending_registry_sync_id
+        assert not host.guests.pending_assignments_request_id
 
     in_host(case)
 
@@ -129,10 +129,10 @@ def test_guest_that_keeps_failing_waits_longer_each_time(in_host):
     async def case(host):
         clock, waits = asyncio.get_running_loop().time, []
         for version in range(1, 10):
-            await host.assign(version, "a", complete=True, request=host.guests.pending_registry_sync_id)
+            await host.assign(version, "a", complete=True, request=host.guests.pending_assignments_request_id)
             began = clock()
             host.started[-1].environment.crash(Unreachable("a", "a fault"))
-            while not host.guests.pending_registry_sync_id:
+            while not host.guests.pending_assignments_request_id:
                 await asyncio.sleep(0.01)
             waits.append(clock() - began)
         assert waits[0] < 0.2
@@ -150,10 +150,10 @@ def test_successor_waits_until_the_earlier_run_has_stopped(in_host):
             await host.assign(2, closed="a")
         await host.assign(3, "a")
         await asyncio.sleep(limits.STUCK_SECONDS)
-        assert (host.started, list(host.guests.stuck_guest_names)) == ([first], ["primary:a"])
+        assert (host.started, list(host.guests.guest_names_stuck_stopping)) == ([first], ["primary:a"])
         first.may_stop.set()
         await asyncio.sleep(0.1)
-        assert (host.running, host.guests.stuck_guest_names, first.is_stopped) == (["a"], {}, True)
+        assert (host.running, host.guests.guest_names_stuck_stopping, first.is_stopped) == (["a"], {}, True)
 
     in_host(case)
 
@@ -165,7 +165,7 @@ def test_restarted_host_opens_first_what_clients_ask_for(in_host):
         assert host.running == names[: guests.MAX_CONCURRENT_BACKGROUND_STARTS]
         for name in names[:50:-1]:
             host.guests.find_running_guest(primary_name(name))
-        assert len(host.running) == guests.MAX_CONCURRENT_ON_DEMAND_STARTS
+        assert len(host.running) == guests.MAX_CONCURRENT_PRIORITY_STARTS
         assert names[-1] in host.running
         await asyncio.sleep(60)
         assert host.running == names

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 from tests.unit.virtual_loop import now, run
 
-from raylite.actors.local.restarts import BACKOFF_RESET_SECONDS, RESTART_BACKOFF
+from raylite.actors.local.restarts import RESTART_BACKOFF, UPTIME_TO_RESET_BACKOFF_SECONDS
 from raylite.actors.local.system import LocalSystem
 
 
@@ -52,8 +52,8 @@ def test_actor_that_keeps_failing_waits_longer_up_to_a_limit(tmp_path):
 
 def test_actor_that_fails_rarely_restarts_at_once(tmp_path):
     async def body():
-        actor = Failing(tmp_path, BACKOFF_RESET_SECONDS + 1)
-        await asyncio.sleep(5 * BACKOFF_RESET_SECONDS)
+        actor = Failing(tmp_path, UPTIME_TO_RESET_BACKOFF_SECONDS + 1)
+        await asyncio.sleep(5 * UPTIME_TO_RESET_BACKOFF_SECONDS)
         await actor.system.stop()
         return actor.delays
 

@@ -94,8 +94,8 @@ def test_interrupted_full_sync_is_repeated(fcntl, fsync, file):
 
 
 def test_allocation_reserves_the_missing_part_and_never_shrinks_a_file(fcntl, file):
-    machine.current_machine.allocate(file, 60, 40)
-    machine.current_machine.allocate(file, 0, 50)
+    machine.current_machine.preallocate_file(file, 60, 40)
+    machine.current_machine.preallocate_file(file, 0, 50)
     fcntl.assert_called_once_with(file, F_PREALLOCATE, struct.pack("Iiqqq", 4, 3, 0, 96, 0))
     assert os.pread(file, 200, 0) == b"data".ljust(100, b"\0")
 
@@ -103,20 +103,20 @@ def test_allocation_reserves_the_missing_part_and_never_shrinks_a_file(fcntl, fi
 def test_allocation_on_a_full_disk_leaves_the_file_alone(fcntl, file):
     fcntl.side_effect = failure(errno.ENOSPC)
     with pytest.raises(OSError, match="No space"):
-        machine.current_machine.allocate(file, 0, 100)
+        machine.current_machine.preallocate_file(file, 0, 100)
     assert os.fstat(file).st_size == 4
 
 
 def test_file_system_without_preallocation_gets_zeros(fcntl, file):
     fcntl.side_effect = failure(errno.ENOTSUP)
     size = (1 << 20) + 100
-    machine.current_machine.allocate(file, 0, size)
+    machine.current_machine.preallocate_file(file, 0, size)
     assert os.pread(file, 2 * size, 0) == b"data".ljust(size, b"\0")
 
 
 def test_tcp_options_are_set_and_a_reset_connection_is_tolerated():
     connected = Mock(**{"setsockopt.side_effect": failure(errno.EINVAL)})
-    macos.set_tcp_timeout(connected, 30)
+    macos.set_tcp_ack_timeout(connected, 30)
     options = [one.args[1:] for one in connected.setsockopt.call_args_list[1:]]
     assert options == [(0x80, 30), (0x10, 10), (0x101, 10), (0x102, 2)]
 
@@ -133,7 +133,7 @@ def test_tcp_options_are_set_and_a_reset_connection_is_tolerated():
 def test_limit_on_open_files_is_only_raised(monkeypatch, soft, hard, raised):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (soft, hard))
     monkeypatch.setattr(resource, "setrlimit", setrlimit := Mock(side_effect=ValueError))
-    macos.adjust_process_defaults()
+    macos.raise_open_file_limit()
     assert setrlimit.call_args_list == ([call(resource.RLIMIT_NOFILE, (raised, hard))] if raised else [])
 
 
@@ -149,10 +149,10 @@ def test_boot_time_identifies_the_boot_without_sysctl(monkeypatch, libc):
 def test_pipe_is_ready_when_it_has_data_or_room():
     reading, writing = os.pipe()
     with open(reading, "rb"), open(writing, "wb", buffering=0) as pipe:
-        assert not macos.wait_until_ready(reading, 0, writing=False)
-        assert macos.wait_until_ready(writing, 0, writing=True)
+        assert not macos.wait_for_descriptor_ready(reading, 0, writing=False)
+        assert macos.wait_for_descriptor_ready(writing, 0, writing=True)
         pipe.write(b"x")
-        assert macos.wait_until_ready(reading, 0, writing=False)
+        assert macos.wait_for_descriptor_ready(reading, 0, writing=False)
 
 
 def test_closed_reader_is_noticed_without_a_write():

@@ -40,16 +40,17 @@ asyncio.run(main())
 def test_only_a_loop_that_stands_still_makes_no_progress(state, expected):
     async def verdicts(pid):
         """On a busy machine, the child takes a while to reach its state."""
-        first = await progress.observe_event_loop(pid)
+        first = await progress.probe_event_loop_health(pid)
         async with asyncio.timeout(60):
-            while not expected and not (await progress.observe_event_loop(pid)).is_stalled:
+            while not expected and not (await progress.probe_event_loop_health(pid)).is_stalled:
                 await asyncio.sleep(0.05)
             is_measured = state == "spinning" and sys.platform == "linux"
             while (
-                is_measured and (await progress.observe_event_loop(pid)).cpu_seconds < first.cpu_seconds + 0.1
+                is_measured
+                and (await progress.probe_event_loop_health(pid)).cpu_seconds < first.cpu_seconds + 0.1
             ):
                 await asyncio.sleep(0.05)
-        return not (await progress.observe_event_loop(pid)).is_stalled
+        return not (await progress.probe_event_loop_health(pid)).is_stalled
 
     with subprocess.Popen([sys.executable, "-c", CHILD, state], stdout=subprocess.PIPE) as child:
         try:

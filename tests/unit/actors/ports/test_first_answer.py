@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raylite.actors.ports.peers import first_successful_lookup
+from raylite.actors.ports.peers import run_hedged_actor_lookup
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
@@ -40,7 +40,7 @@ def soon(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_call_that_errs_late_holds_nobody_up_and_is_given_up() -> None:
     async def case() -> None:
         calls = Calls((60.0, ""), (0.0, "here"))
-        assert await first_successful_lookup(calls.one, "primary:shop") == "here"
+        assert await run_hedged_actor_lookup(calls.one, "primary:shop") == "here"
         await asyncio.sleep(0)
         assert (calls.made, calls.cancelled) == (2, 1)
 
@@ -51,7 +51,7 @@ def test_one_that_errs_at_once_ends_it_if_no_other_is_under_way() -> None:
     async def case() -> None:
         calls = Calls((0.0, ""))
         with pytest.raises(Unreachable, match="it died"):
-            await first_successful_lookup(calls.one, "primary:shop")
+            await run_hedged_actor_lookup(calls.one, "primary:shop")
         assert calls.made == 1
 
     asyncio.run(case())
@@ -60,7 +60,7 @@ def test_one_that_errs_at_once_ends_it_if_no_other_is_under_way() -> None:
 def test_an_early_call_that_errs_while_another_is_under_way_is_no_answer() -> None:
     async def case() -> None:
         calls = Calls((0.03, ""), (0.1, "here"))
-        assert await first_successful_lookup(calls.one, "primary:shop") == "here"
+        assert await run_hedged_actor_lookup(calls.one, "primary:shop") == "here"
 
     asyncio.run(case())
 
@@ -69,7 +69,7 @@ def test_nobody_who_answers_is_said_in_time() -> None:
     async def case() -> None:
         calls = Calls((60.0, "never"))
         with pytest.raises(Unreachable, match=r"within 0\.5 s"):
-            await first_successful_lookup(calls.one, "primary:shop")
+            await run_hedged_actor_lookup(calls.one, "primary:shop")
         await asyncio.sleep(0)
         assert calls.cancelled == calls.made > 2
 

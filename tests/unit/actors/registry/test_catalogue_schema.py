@@ -89,7 +89,7 @@ def test_tombstone_without_a_placement_can_be_restored(tmp_path):
         await catalogue.run("INSERT INTO deleted VALUES ('id', NULL, 1, 0)")
         await catalogue.run("INSERT INTO former VALUES ('id', 'shop', 'weur', 'disabled', '')")
         await catalogue.migrate()
-        return await catalogue.find_last_deleted("shop")
+        return await catalogue.find_last_deleted_database("shop")
 
     assert asyncio.run(case()) == DeletedDatabase(
         "shop", "weur", "disabled", "auto", Tombstone("id", None, 1)

@@ -73,9 +73,9 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
     clock = iter((100, 101, 40, 41, 42))
     writer = LogEntryWriter(1, initial_bookmark("db"), 0, lambda: next(clock) * 1_000_000)
     chunks = [
-        made.data_source
+        made.encoded_bytes_or_wal_chunk
         for made in (writer.create_empty_entry() for _ in range(5))
-        if isinstance(made.data_source, bytes)
+        if isinstance(made.encoded_bytes_or_wal_chunk, bytes)
     ]
     positions = [
         initial_bookmark("db"),

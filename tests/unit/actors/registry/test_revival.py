@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import pytest
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.supervision.supervisor import has_lease_expired
+from raylite.actors.registry.supervision.supervisor import has_primary_lease_expired
 from raylite.policies.bookmark import initial_bookmark
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
@@ -30,7 +30,7 @@ async def _asked(member: Member, states: Mapping[str, str]) -> object:
 
 def _over(*states: str) -> bool:
     named = {f"follower:{number}": state for number, state in enumerate(states)}
-    return asyncio.run(has_lease_expired(MEMBERS, lambda member: _asked(member, named), SECONDS))
+    return asyncio.run(has_primary_lease_expired(MEMBERS, lambda member: _asked(member, named), SECONDS))
 
 
 @pytest.mark.parametrize(
@@ -52,4 +52,4 @@ def test_a_follower_that_holds_the_database_no_more_gives_no_lease() -> None:
     async def unknown(member: Member) -> object:
         return m.NoSuchLog("db", 0)
 
-    assert asyncio.run(has_lease_expired(MEMBERS, unknown, SECONDS))
+    assert asyncio.run(has_primary_lease_expired(MEMBERS, unknown, SECONDS))

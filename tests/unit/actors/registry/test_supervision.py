@@ -225,7 +225,7 @@ class Looking:
 
     def look(self) -> list[tuple[object, ...]]:
         self.cluster.done.clear()
-        asyncio.run(self.surveyor.check_nodes())
+        asyncio.run(self.surveyor.check_nodes_and_start_followers())
         return self.cluster.done
 
 
@@ -243,7 +243,7 @@ def test_a_node_that_comes_is_looked_at_once() -> None:
     assert looking.look() == []
     looking.cluster.alive.append(Node("5", "apac"))
     assert looking.look() == [("survey", False)]
-    assert looking.surveyor.follower_sites[-1].region == "apac"
+    assert looking.surveyor.follower_locations[-1].region == "apac"
     assert looking.look() == []
     assert asyncio.run(looking.surveyor.regions()) == ("enam", "weur", "apac")
 
@@ -258,7 +258,7 @@ def test_a_node_that_does_not_answer_in_time_is_asked_again_after_a_while() -> N
     looking.now += limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
     looking.cluster.silent.clear()
     assert looking.look() == [("survey", False)]
-    assert looking.surveyor.follower_sites[-1].region == "apac"
+    assert looking.surveyor.follower_locations[-1].region == "apac"
     looking.now += limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
     assert looking.look() == []
 
@@ -278,8 +278,8 @@ def test_a_node_that_goes_takes_its_follower_out_of_what_is_present() -> None:
     looking = Looking()
     del looking.cluster.alive[4]
     assert looking.look() == [("survey", False)]
-    assert asyncio.run(looking.surveyor.follower_sites_on_live_nodes()) == SITES[:4]
-    assert looking.surveyor.follower_sites == SITES
+    assert asyncio.run(looking.surveyor.followers_on_live_nodes()) == SITES[:4]
+    assert looking.surveyor.follower_locations == SITES
 
 
 def test_with_fewer_than_five_for_long_spare_followers_are_started() -> None:

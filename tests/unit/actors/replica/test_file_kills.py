@@ -218,9 +218,9 @@ class Watched(Numbered):
         self._look()
         super().write(fd, data, offset)
 
-    def store_atomically(self, cells: memoryview, index: int, value: int) -> None:
+    def store_shm_integer_atomically(self, cells: memoryview, index: int, value: int) -> None:
         self._look()
-        super().store_atomically(cells, index, value)
+        super().store_shm_integer_atomically(cells, index, value)
 
     def copy_to_mapped_memory(self, target: memoryview, offset: int, data: bytes) -> None:
         torn = len(data) == 48 and offset == 0

@@ -86,9 +86,9 @@ def test_a_start_without_free_space_keeps_the_next_one_from_nothing(full: tuple[
     copy.directory = DatabaseDirectory.create_and_lock(copy.directory.path, 0)
     disk.room = 0
     with pytest.raises(StorageFull) as kept:
-        ReplicaFile(DatabaseFileGeneration.create_from_previous(copy.directory, DATABASE), disk)
+        ReplicaFile(DatabaseFileGeneration.take_over_previous_file(copy.directory, DATABASE), disk)
     disk.room = None
-    copy.generation = DatabaseFileGeneration.create_from_previous(copy.directory, DATABASE)
+    copy.generation = DatabaseFileGeneration.take_over_previous_file(copy.directory, DATABASE)
     copy.file = ReplicaFile(copy.generation, disk)
     copy.is_open = bool(kept.value.__traceback__)
     copy.check(whole=True)

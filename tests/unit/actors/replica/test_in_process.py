@@ -162,7 +162,7 @@ def test_a_copy_that_began_empty_is_read_once_it_has_what_was_committed_then(
     """A new session was told that there is no such table."""
     directory = DatabaseDirectory.create_and_lock(tmp_path / "new", 0)
     with closing(
-        ReplicaFile(DatabaseFileGeneration.create_from_previous(directory, DATABASE), catches_up=True)
+        ReplicaFile(DatabaseFileGeneration.take_over_previous_file(directory, DATABASE), catches_up=True)
     ) as file:
         file.write_heartbeat()
         found = InProcessReplica.find_live_replica(tmp_path / "new")
@@ -225,7 +225,7 @@ def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
     begun: list[DatabaseFileGeneration] = []
     successor = threading.Thread(
         target=lambda: begun.append(
-            DatabaseFileGeneration.create_from_previous(
+            DatabaseFileGeneration.take_over_previous_file(
                 DatabaseDirectory.create_and_lock(tmp_path / "replica", 0), DATABASE
             )
         )
@@ -322,7 +322,7 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
 
     monkeypatch.setattr(shutil, "rmtree", slowly)
     directory = DatabaseDirectory.create_and_lock(tmp_path / "replica", 0)
-    assert DatabaseFileGeneration.create_from_previous(directory, DATABASE).is_newly_created_file
+    assert DatabaseFileGeneration.take_over_previous_file(directory, DATABASE).is_newly_created_file
     directory.unlock()
     assert found == [None] * 3
 
@@ -335,7 +335,7 @@ def test_a_reader_that_never_ends_costs_the_next_process_its_copy_and_nothing_el
         machine.current_machine.lock_file_shared(marks.fileno())
         copy.close()
         directory = DatabaseDirectory.create_and_lock(tmp_path / "replica", 0)
-        assert DatabaseFileGeneration.create_from_previous(directory, DATABASE).is_newly_created_file
+        assert DatabaseFileGeneration.take_over_previous_file(directory, DATABASE).is_newly_created_file
         directory.unlock()
 
 

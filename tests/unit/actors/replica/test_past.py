@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.replica import ReplicaTimeTravel
+from raylite.actors.replica.replica import ReplicaTimeTravelReader
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Mode, Query, Statement
@@ -23,15 +23,17 @@ def test_a_state_that_takes_long_is_built_once_however_often_it_is_asked_for(
     """Whoever gave up left a build behind, and asked for another one."""
     built: list[Bookmark] = []
 
-    def build(_: ReplicaTimeTravel, goal: Bookmark) -> Path:
+    def build(_: ReplicaTimeTravelReader, goal: Bookmark) -> Path:
         built.append(goal)
         time.sleep(0.2)
         raise Unreachable("cold storage", "the test has none")
 
-    monkeypatch.setattr(ReplicaTimeTravel, "_get_or_restore_file", build)
+    monkeypatch.setattr(ReplicaTimeTravelReader, "_get_or_restore_file", build)
 
     async def case() -> None:
-        past = ReplicaTimeTravel(Settings("system", str(tmp_path), b"key", Regions()), "a", tmp_path / "past")
+        past = ReplicaTimeTravelReader(
+            Settings("system", str(tmp_path), b"key", Regions()), "a", tmp_path / "past"
+        )
         query = Query("a", Mode.RUN, (Statement("SELECT 1"),), "", 1.0, at=str(initial_bookmark("a")))
         for _ in range(5):
             assert await past.read(query, boottime() + 0.01) is None

@@ -26,11 +26,14 @@ def test_reported_reads_reach_totals_histogram_and_insights():
     counter, responder = ReadCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
     counter.count_query([Statement("SELECT 1")], [result(0.125)])
     counter.count_query([Statement("SELECT 2"), Statement("SELECT n FROM t")], [result(0.25), result(0.5)])
-    responder.count_in_process_reads(counter.take_counts())
-    responder.count_in_process_reads(counter.take_counts())
-    assert (responder.query_totals.queries, responder.query_totals.rows_read) == (2, 9)
-    assert responder.query_totals.seconds == pytest.approx(0.000875)
-    assert [*responder.statement_totals.values()] == [
+    responder.record_client_side_reads(counter.take_unreported_read_counts())
+    responder.record_client_side_reads(counter.take_unreported_read_counts())
+    assert (responder.overall_query_statistics.queries, responder.overall_query_statistics.rows_read) == (
+        2,
+        9,
+    )
+    assert responder.overall_query_statistics.seconds == pytest.approx(0.000875)
+    assert [*responder.statistics_by_statement.values()] == [
         StatementTotals(2, 0.375, 0.25, 6, 0, 4),
         StatementTotals(1, 0.5, 0.5, 3, 0, 2),
     ]
@@ -42,13 +45,13 @@ def test_counter_is_bounded_and_keeps_the_totals():
     counter, responder = ReadCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
     for number in range(2 * MAX_STATEMENTS_PER_REPORT):
         counter.count_query([Statement(f"SELECT c{number}")], [result()])
-    counts = counter.take_counts()
-    responder.count_in_process_reads(counts)
-    assert (len(counts.totals_by_sql), len(responder.statement_totals)) == (
+    counts = counter.take_unreported_read_counts()
+    responder.record_client_side_reads(counts)
+    assert (len(counts.totals_by_sql), len(responder.statistics_by_statement)) == (
         MAX_STATEMENTS_PER_REPORT + 1,
         MAX_STATEMENTS_PER_REPORT,
     )
-    assert (responder.query_totals.queries, responder.query_totals.rows_read) == (
+    assert (responder.overall_query_statistics.queries, responder.overall_query_statistics.rows_read) == (
         2 * MAX_STATEMENTS_PER_REPORT,
         6 * MAX_STATEMENTS_PER_REPORT,
     )
@@ -60,7 +63,7 @@ class File(SimpleNamespace):
 
 def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
     monkeypatch.setattr(read_reports, "MIN_REPORT_INTERVAL_SECONDS", 0)
-    file, reports = File(read_statistics=ReadCounter()), []
+    file, reports = File(unreported_read_counter=ReadCounter()), []
 
     async def call(actor, method, database_id, counts, seconds):
         reports.append(counts.queries)
@@ -68,15 +71,15 @@ def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
 
     def read(reporter, count):
         for _ in range(count):
-            reporter.track_reader(file, "replica:shop:weur", "id")
-            file.read_statistics.count_query([Statement("SELECT 1")], [result()])
+            reporter.track_replica_reader(file, "replica:shop:weur", "id")
+            file.unreported_read_counter.count_query([Statement("SELECT 1")], [result()])
 
     async def body():
         reporter = read_reports.InProcessReadReporter(call)
         read(reporter, 100)
         for _ in range(50):
             await asyncio.sleep(0)
-        assert (reports, reporter.tracked_readers, len(asyncio.all_tasks())) == ([100], {}, 1)
+        assert (reports, reporter.tracked_replica_readers, len(asyncio.all_tasks())) == ([100], {}, 1)
         read(reporter, 7)
         await reporter.close()
         assert (reports, len(asyncio.all_tasks())) == ([100, 7], 1)

@@ -112,7 +112,7 @@ def test_forgotten_database_leaves_no_health_behind() -> None:
     async def case(world: World) -> None:
         await world.add(entry := database("shop", "", OTHER_HOST))
         watch = HealthMonitor(world.peers, lambda _: None, lambda: None)
-        watch.watch_route(entry.route)
+        watch.watch_actors_in_route(entry.route)
         task = asyncio.create_task(watch.run())
         await asyncio.sleep(3)
         assert watch.health_by_actor

@@ -63,7 +63,7 @@ class Host:
     def occupy_long_read_connections(self) -> list[Read]:
         return [self.submit(ENDLESS) for _ in range(limits.MAX_CONCURRENT_SLOW_READS)]
 
-    def wait_for_position_seen_by_reads(self, deadline: float) -> Bookmark:
+    def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
         return initial_bookmark("0123456789abcdef")
 
     def writer_change_counters(self) -> WriterChangeCounters:
@@ -175,7 +175,7 @@ def test_read_that_gets_no_long_read_connection_is_rejected(path: Path) -> None:
 
 def test_read_only_clients_have_their_own_queue_limit(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WAITING_QUERIES", 4)
-    monkeypatch.setattr(limits, "WORKER_THREAD_BLOCKING_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "MAX_LOOP_BLOCK_FOR_THREAD_SECONDS", 0.0)
 
     async def case(host: Host) -> None:
         for only_reads, running in (

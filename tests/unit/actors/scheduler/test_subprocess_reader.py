@@ -19,7 +19,7 @@ from raylite.actors.scheduler.subprocess_protocol import DatabaseFile
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Cancelled, Error, Interrupted, LimitExceeded, Unreachable
 from raylite.policies.query import Mode, Query, Statement, Value
@@ -42,7 +42,7 @@ class Reader(SubprocessReader):
 
 @pytest.fixture
 def path(tmp_path: Path) -> str:
-    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     return str(tmp_path / "db")
 
 

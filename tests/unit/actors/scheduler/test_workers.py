@@ -12,7 +12,7 @@ import pytest
 
 from raylite.actors.scheduler.job import ThreadJob
 from raylite.actors.scheduler.resources import SqlResources
-from raylite.actors.scheduler.workers import DatabaseWorkers, JobQueue
+from raylite.actors.scheduler.workers import DatabaseWorkers, SerialJobQueue
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Unreachable
@@ -83,7 +83,7 @@ def test_done_is_called_once_on_the_loop(wait: bool) -> None:
 
 
 def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "WORKER_THREAD_BLOCKING_WAIT_SECONDS", WAIT_SECONDS)
+    monkeypatch.setattr(limits, "MAX_LOOP_BLOCK_FOR_THREAD_SECONDS", WAIT_SECONDS)
 
     async def case(workers: DatabaseWorkers) -> None:
         results: list[int] = []
@@ -96,9 +96,9 @@ def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPa
 def test_blocking_budget_is_restored_when_the_loop_runs() -> None:
     async def case(workers: DatabaseWorkers) -> None:
         workers.add_loop_blocked_time(limits.SLOW_QUERY_THRESHOLD_SECONDS)
-        allowed = [workers.may_block_loop]
+        allowed = [workers.may_block_event_loop]
         await asyncio.sleep(0)
-        assert [*allowed, workers.may_block_loop] == [False, True]
+        assert [*allowed, workers.may_block_event_loop] == [False, True]
 
     assert not run(case)
 
@@ -148,7 +148,7 @@ def test_stop_waits_for_the_running_job_and_can_be_repeated(monkeypatch: pytest.
 
 def test_queue_runs_jobs_in_order_and_continues_after_an_exception() -> None:
     async def case(workers: DatabaseWorkers) -> None:
-        jobs, ran = JobQueue(workers), list[int]()
+        jobs, ran = SerialJobQueue(workers), list[int]()
         failing = jobs.run(lambda: 1 // 0)
         await asyncio.gather(*[jobs.run(partial(ran.append, number)) for number in range(100)])
         assert isinstance(failing.exception(), ZeroDivisionError)
@@ -160,7 +160,7 @@ def test_queue_runs_jobs_in_order_and_continues_after_an_exception() -> None:
 
 def test_cancelled_job_keeps_its_turn_only_if_it_has_started() -> None:
     async def case(workers: DatabaseWorkers) -> None:
-        jobs, ran, release = JobQueue(workers), list[str](), threading.Event()
+        jobs, ran, release = SerialJobQueue(workers), list[str](), threading.Event()
 
         def first() -> None:
             release.wait(WAIT_SECONDS)
@@ -179,7 +179,7 @@ def test_cancelled_job_keeps_its_turn_only_if_it_has_started() -> None:
 
 def test_stop_rejects_queued_jobs() -> None:
     async def case(workers: DatabaseWorkers) -> None:
-        jobs = JobQueue(workers)
+        jobs = SerialJobQueue(workers)
         running, queued = jobs.run(lambda: 7), [jobs.run(int), jobs.run(int)]
         await workers.stop()
         assert running.result() == 7
@@ -190,7 +190,7 @@ def test_stop_rejects_queued_jobs() -> None:
 
 def test_blocked_queue_does_not_delay_another_on_the_same_workers() -> None:
     async def case(workers: DatabaseWorkers) -> None:
-        blocked, free, release = JobQueue(workers), JobQueue(workers), threading.Event()
+        blocked, free, release = SerialJobQueue(workers), SerialJobQueue(workers), threading.Event()
         first, second = blocked.run(partial(release.wait, WAIT_SECONDS)), blocked.run(release.is_set)
         assert [await free.run(partial(int, number)) for number in range(5)] == [*range(5)]
         assert len(blocked) == 2

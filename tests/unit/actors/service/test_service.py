@@ -10,7 +10,7 @@ from tests.services.local_system import LocalSurroundings
 
 from raylite.actors.core.messages import InspectLog
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.codec import Payload, encode_payload
+from raylite.actors.stream.codec import WireMessage, encode_wire_message
 from raylite.actors.stream.connection import Connection
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
@@ -20,8 +20,8 @@ SETTINGS = Settings("system", "", b"k" * 32, Regions())
 
 class Broken(ActorService):
     def handle_request(
-        self, connection: Connection | None, payload: Payload
-    ) -> Payload | Awaitable[Payload | None] | None:
+        self, connection: Connection | None, payload: WireMessage
+    ) -> WireMessage | Awaitable[WireMessage | None] | None:
         raise KeyError("a bug")
 
 
@@ -46,7 +46,7 @@ def test_a_defect_ends_the_process_also_when_the_request_came_by_ray() -> None:
         surroundings = LocalSurroundings()
         service = Broken("broken", "enam", SETTINGS, surroundings)
         with pytest.raises(KeyError):
-            await service.ask(encode_payload(InspectLog("db")))
+            await service.ask(encode_wire_message(InspectLog("db")))
         assert [type(one) for one in surroundings.crashes] == [KeyError]
         await service.stop()
 

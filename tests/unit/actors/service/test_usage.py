@@ -112,7 +112,9 @@ def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
             served.build_response(
                 query, ExecutionResult([Rows(("n",), [(1,)], did)], wrote=False), MARK, 999.0
             )
-    texts = {name: served.statement_totals.get(f"SELECT {name} FROM t WHERE n = ?") for name in "abcde"}
+    texts = {
+        name: served.statistics_by_statement.get(f"SELECT {name} FROM t WHERE n = ?") for name in "abcde"
+    }
     assert texts["a"] == StatementTotals(runs=6, ms=26.0, slowest_ms=7.0, rows_read=18, returned=6)
     assert texts["c"] == StatementTotals(runs=2, ms=18.0, slowest_ms=9.0, rows_read=6, returned=2)
     assert texts["e"] == StatementTotals(runs=2, ms=1.0, slowest_ms=0.5, rows_read=6, returned=2)
@@ -121,13 +123,13 @@ def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
 
 def test_guest_keeps_few_statements() -> None:
     served = QueryResponder("primary:shop", "weur", primary=True)
-    served.share_totals_with_host(QueryResponder("host:weur:0", "weur", primary=False))
+    served.share_statistics_with_host_actor(QueryResponder("host:weur:0", "weur", primary=False))
     for number in range(3 * responses.MAX_TRACKED_STATEMENTS_WHEN_HOSTED):
         query = Query("id", Mode.RUN, (Statement(f"SELECT n FROM t{number}"),), "", 1.0)
         served.build_response(query, execution(), MARK, 0.0)
     assert (
         responses.MAX_TRACKED_STATEMENTS_WHEN_HOSTED // 2
-        <= len(served.statement_totals)
+        <= len(served.statistics_by_statement)
         <= responses.MAX_TRACKED_STATEMENTS_WHEN_HOSTED
     )
 

@@ -8,7 +8,7 @@ import pytest
 from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.commits import CommitNotifier
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.internal_sql import COMMIT_SQL, InternalSql
+from raylite.actors.sqlite.internal_sql import COMMIT_SQL, InternalSqlRunner
 from raylite.policies.errors import LimitExceeded
 from raylite.policies.query import Mode, Query, Statement
 
@@ -58,7 +58,7 @@ def test_write_that_times_out_during_its_commit_succeeds(engine, delivered, quer
 
 
 def test_batch_succeeds_despite_an_error_after_its_commit(engine, delivered, monkeypatch):
-    once = InternalSql.execute
+    once = InternalSqlRunner.execute
 
     def fail_after_commit(self, sql):
         rows = once(self, sql)
@@ -66,7 +66,7 @@ def test_batch_succeeds_despite_an_error_after_its_commit(engine, delivered, mon
             raise MemoryError
         return rows
 
-    monkeypatch.setattr(InternalSql, "execute", fail_after_commit)
+    monkeypatch.setattr(InternalSqlRunner, "execute", fail_after_commit)
     execution = engine.execute(query(Mode.BATCH, INSERT), 60.0)
     assert (execution.error, len(execution.results), len(delivered)) == (None, 1, 1)
 

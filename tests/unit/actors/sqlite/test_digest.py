@@ -26,7 +26,7 @@ def test_digest_matches_the_image_without_loading_it(tmp_path: Path) -> None:
                 writer.execute(sql).fetchall()
                 image = writer.serialize("main")
                 apsw.memory_high_water(True)
-                assert engine.compute_digest() == (
+                assert engine.compute_database_digest() == (
                     len(image) // 4096,
                     blake2b(image, digest_size=16).hexdigest(),
                 )

@@ -8,15 +8,15 @@ import apsw
 import msgspec
 import pytest
 
-from raylite.actors.features.extensions import WRITER_EXTENSIONS
+from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import ExecutionResult, GroupRolledBack
+from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
 from raylite.actors.sqlite.statement_run import StatementRun
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
     ConstraintError,
@@ -35,13 +35,13 @@ class Database:
 
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
         self.path = folder / "db"
-        self.path.write_bytes(EMPTY_DATABASE)
+        self.path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
         self.commits: list[int] = []
         self.writer = Engine.open_writer(
             str(self.path),
             lambda frames, _: self.commits.append(frames),
             config,
-            extensions=WRITER_EXTENSIONS,
+            extensions=WRITE_CONNECTION_EXTENSIONS,
         )
 
     def run(self, sql: str, *params: Value) -> ExecutionResult:
@@ -227,7 +227,7 @@ def test_a_script_is_split_by_sqlite_and_commits_statement_by_statement(database
 
 def test_commits_of_a_script_are_handed_on_before_the_next_statement_runs(tmp_path: Path) -> None:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     seen: list[Value] = []
     other = connect(str(path), apsw.SQLITE_OPEN_READONLY)
     engine = Engine.open_writer(
@@ -298,7 +298,7 @@ def test_after_a_commit_that_was_never_handed_on_nothing_is_run(
         raise MemoryError
 
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     handed_on: list[int] = []
     engine = Engine.open_writer(str(path), lambda frames, _: handed_on.append(frames))
     with monkeypatch.context() as patch:
@@ -313,7 +313,7 @@ def test_after_a_commit_that_was_never_handed_on_nothing_is_run(
 
 def test_an_on_commit_that_raises_ends_the_engine(tmp_path: Path) -> None:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
 
     def refuse(_frames: int, _done: Sequence[ExecutionResult]) -> None:
         raise Corrupt("the WAL", "frame 1", "test")
@@ -329,7 +329,7 @@ def test_an_on_commit_that_raises_ends_the_engine(tmp_path: Path) -> None:
 
 def test_an_on_commit_that_raises_ends_a_script_at_once(tmp_path: Path) -> None:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     calls: list[int] = []
 
     def refuse(frames: int, _done: Sequence[ExecutionResult]) -> None:
@@ -363,7 +363,7 @@ def test_nothing_is_checkpointed_unless_asked_not_even_at_the_close(tmp_path: Pa
     for _ in range(1100):
         made.run("INSERT INTO t VALUES (hex(randomblob(4000)))")
     made.writer.close()
-    assert made.path.read_bytes() == EMPTY_DATABASE
+    assert made.path.read_bytes() == EMPTY_DATABASE_FILE_CONTENT
     again = Engine.open_writer(str(made.path))
     frames, copied = again.checkpoint_passive()
     assert frames == copied > 1000
@@ -387,7 +387,7 @@ def test_only_an_existing_database_in_wal_mode_opens(tmp_path: Path) -> None:
 def test_closing_twice_is_harmless_and_interrupting_a_closed_engine_too(
     database: Database, tmp_path: Path
 ) -> None:
-    (tmp_path / "other").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "other").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     engine = Engine.open_writer(str(tmp_path / "other"))
     engine.close()
     engine.close()
@@ -461,7 +461,7 @@ def impatient(engine: Engine, mode: Mode, *texts: str, budget_seconds: float = -
 
 
 def test_what_has_only_read_for_long_is_put_aside(database: Database, tmp_path: Path) -> None:
-    (tmp_path / "other").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "other").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     database.run("CREATE TABLE u (a)")
     for found, text in (
         (impatient(database.writer, Mode.RUN, LONG, budget_seconds=0.0001), LONG),
@@ -498,13 +498,13 @@ def test_a_commit_has_begun_before_others_may_see_it_and_ends_once_it_was_handed
     database: Database, tmp_path: Path
 ) -> None:
     commits = database.writer.commit_notifier
-    noted, open_ones = commits.on_wal_frame_count, list[int]()
+    noted, open_ones = commits.on_wal_frame_count_changed, list[int]()
 
     def note(frames: int) -> None:
         open_ones.append(commits.started_commit_count - commits.finished_commit_count)
         noted(frames)
 
-    commits.on_wal_frame_count = note
+    commits.on_wal_frame_count_changed = note
     database.run("CREATE TABLE u (a UNIQUE)")
     database.run("INSERT INTO u VALUES (1) RETURNING a")
     assert database.run("INSERT INTO u VALUES (1)").error
@@ -515,7 +515,7 @@ def test_a_commit_has_begun_before_others_may_see_it_and_ends_once_it_was_handed
     database.writer.execute_group_commit([query(Mode.RUN, Statement("INSERT INTO u VALUES (5)"))], 1.0)
     database.run("VACUUM")
     database.run("CREATE VIRTUAL TABLE f USING fts5 (a)")
-    (tmp_path / "other").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "other").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     database.writer.replace_database(open_immutable_database(tmp_path / "other"))
     assert len(open_ones) == len(database.commits) == 9
     assert set(open_ones) == {1}
@@ -529,7 +529,7 @@ def test_after_a_shared_transaction_that_failed_the_last_row_is_the_one_before(d
         query(Mode.RUN, Statement(sql))
         for sql in ("INSERT INTO u VALUES (999)", "INSERT INTO nowhere VALUES (5)")
     ]
-    with pytest.raises(GroupRolledBack):
+    with pytest.raises(GroupCommitRolledBack):
         database.writer.execute_group_commit(sent, 1.0)
     assert database.run("SELECT last_insert_rowid()").results[0].rows == [(50,)]
     assert database.writer.change_counters[0] == 50
@@ -553,8 +553,8 @@ def test_inline_read_with_few_slow_steps_leaves_the_loop(
 def test_a_whole_file_after_a_shared_transaction_that_failed_is_handed_on(
     database: Database, tmp_path: Path
 ) -> None:
-    (tmp_path / "other").write_bytes(EMPTY_DATABASE)
-    with pytest.raises(GroupRolledBack):
+    (tmp_path / "other").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
+    with pytest.raises(GroupCommitRolledBack):
         database.writer.execute_group_commit(
             [query(Mode.RUN, Statement("INSERT INTO nowhere VALUES (5)"))], 1.0
         )
@@ -567,11 +567,11 @@ def test_after_a_commit_that_was_not_handed_on_nothing_runs_together_or_is_repla
     def fail(_frames: int, _done: Sequence[ExecutionResult]) -> None:
         raise OSError("the WAL cannot be read")
 
-    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
-    writer = Engine.open_writer(str(tmp_path / "db"), fail, extensions=WRITER_EXTENSIONS)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
+    writer = Engine.open_writer(str(tmp_path / "db"), fail, extensions=WRITE_CONNECTION_EXTENSIONS)
     with pytest.raises(OSError, match="cannot be read"):
         run(writer, "CREATE TABLE t (a)")
-    with pytest.raises(GroupRolledBack):
+    with pytest.raises(GroupCommitRolledBack):
         writer.execute_group_commit([query(Mode.RUN, Statement("INSERT INTO t VALUES (1)"))], 1.0)
     with pytest.raises(Unreachable):
         writer.replace_database(open_immutable_database(tmp_path / "db"))
@@ -589,8 +589,8 @@ def test_a_query_whose_time_was_over_before_it_began_is_late_by_nothing(
         late.append(boottime() - engine.query_times_out_at)
         original(engine, asked)
 
-    original = Engine._run
-    monkeypatch.setattr(Engine, "_run", run)
+    original = Engine._run_query
+    monkeypatch.setattr(Engine, "_run_query", run)
     found = database.writer.execute(query(Mode.RUN, Statement("SELECT 1")), -1000.0)
     assert isinstance(found.error, LimitExceeded)
     assert late[0] < 100

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS, PragmaUse, is_vacuum
+from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS, AllowedPragmaKind, is_vacuum
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.errors import NotAllowed, StatementError
 from raylite.policies.query import Mode, Query, Statement, Value
 
@@ -16,7 +16,7 @@ from raylite.policies.query import Mode, Query, Statement, Value
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[Engine]:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     made = Engine.open_writer(str(path))
     run(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT, CHECK (id > 0))")
     yield made
@@ -110,7 +110,7 @@ def test_a_pragma_that_is_not_listed_is_refused_by_name(engine: Engine, sql: str
 def test_every_listed_pragma_passes(engine: Engine, name: str) -> None:
     argument = (
         "=off"
-        if ALLOWED_PRAGMAS[name] is PragmaUse.PER_QUERY_SETTING
+        if ALLOWED_PRAGMAS[name] is AllowedPragmaKind.PER_QUERY_SETTING
         else "(t)"
         if "info" in name or "list(" in name
         else ""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.errors import StatementError
 from raylite.policies.query import Mode, Query, Statement
 
@@ -30,7 +30,7 @@ def run(engine: Engine, sql: str) -> ExecutionResult:
 
 @pytest.fixture
 def writer(tmp_path: Path) -> Iterator[Engine]:
-    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     with closing(Engine.open_writer(str(tmp_path / "db"))) as engine:
         run(engine, "CREATE TABLE t (id INTEGER PRIMARY KEY)")
         yield engine
@@ -38,10 +38,10 @@ def writer(tmp_path: Path) -> Iterator[Engine]:
 
 @pytest.fixture
 def reader(tmp_path: Path, writer: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[Engine]:
-    def add_functions(connection: Connection) -> None:
+    def register_sql_functions(connection: Connection) -> None:
         connection.create_scalar_function("hidden_write", lambda: len(list(connection.execute(WRITES[0]))), 0)
 
-    monkeypatch.setattr("raylite.actors.sqlite.engine.add_functions", add_functions)
+    monkeypatch.setattr("raylite.actors.sqlite.engine.register_sql_functions", register_sql_functions)
     with closing(Engine.open_primary_reader(str(tmp_path / "db"))) as engine:
         yield engine
 

@@ -9,7 +9,7 @@ import pytest
 from raylite.actors.sqlite.d1_rules import D1_SQLITE_LIMITS
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.query import Dialect, Mode, Query, Statement, StatementMeta, Value
 
 WIDE = (
@@ -22,7 +22,7 @@ DEEP = f"SELECT {'abs(' * DEPTH}1{')' * DEPTH} AS n"
 @pytest.fixture
 def writer(tmp_path: Path) -> Iterator[Engine]:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     made = Engine.open_writer(str(path))
     run(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)")
     yield made

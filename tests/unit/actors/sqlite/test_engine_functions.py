@@ -16,15 +16,15 @@ import pytest
 from raylite.actors.sqlite.apsw_types import Cursor, typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.sqlite.functions import add_functions
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.sqlite.functions import register_sql_functions
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.errors import ConstraintError, StatementError
 from raylite.policies.query import Dialect, Mode, Query, Statement
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     return tmp_path / "db"
 
 
@@ -49,7 +49,7 @@ def test_every_connection_has_them_and_no_text_runs_twice(engine: Engine, path: 
     assert (done.error, done.needs_writer) == (None, False)
     assert done.results[0].rows == [(2026, None)]
     reader.close()
-    guest = Engine.open_in_process_reader(str(path))
+    guest = Engine.open_reader_in_client_process(str(path))
     assert run(guest, "SELECT id FROM t").error is None
     assert run(guest, "SELECT md5(id) FROM t").needs_writer, "so that its replica is asked"
     guest.close()
@@ -70,7 +70,7 @@ def test_it_has_those_of_django_that_sqlite_has_not() -> None:
 
     importlib.import_module("django.db.backends.sqlite3._functions").register(Known())
     connection = typed_connection(apsw.Connection(":memory:"))
-    add_functions(connection)
+    register_sql_functions(connection)
     there = {*connection.execute("SELECT name, narg FROM pragma_function_list")}
     assert {*Known.names.items()} - there == {("regexp", 2)}, "which an extension brings"
 

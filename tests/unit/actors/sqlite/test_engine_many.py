@@ -9,7 +9,7 @@ import pytest
 
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, LimitExceeded, NotAllowed, ParameterError
 from raylite.policies.query import Mode, Query, Statement, StatementMeta, Value
@@ -19,7 +19,7 @@ INSERT = "INSERT INTO t (id, name) VALUES (?, ?)"
 
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[Engine]:
-    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     commits = list[int]()
     made = Engine.open_writer(str(tmp_path / "db"), lambda frames, _: commits.append(frames))
     execute(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE)", [()])

@@ -9,7 +9,7 @@ import pytest
 
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError
 from raylite.policies.query import Mode, Query, Statement, Value
 
@@ -19,7 +19,7 @@ Pair = tuple[Engine, Engine]
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     writer = Engine.open_writer(str(path))
     run(writer, "CREATE TABLE t (a)")
     reader = Engine.open_replica_reader(str(path))
@@ -154,7 +154,7 @@ def test_settings_do_not_leak_on_a_reader(pair: Pair) -> None:
 
 def test_a_readers_close_leaves_the_wal_alone(tmp_path: Path) -> None:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     writer = Engine.open_writer(str(path))
     run(writer, "CREATE TABLE t (a)")
     for _ in range(3):
@@ -162,6 +162,6 @@ def test_a_readers_close_leaves_the_wal_alone(tmp_path: Path) -> None:
         assert run(reader, "SELECT * FROM t").error is None
         reader.close()
         run(writer, "INSERT INTO t VALUES (1)")
-    assert path.read_bytes() == EMPTY_DATABASE
+    assert path.read_bytes() == EMPTY_DATABASE_FILE_CONTENT
     assert run(writer, "SELECT count(*) FROM t").results[0].rows == [(3,)]
     writer.close()

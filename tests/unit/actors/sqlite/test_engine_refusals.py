@@ -16,7 +16,7 @@ import pytest
 
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
@@ -43,7 +43,7 @@ def config() -> Config:
 @pytest.fixture
 def engine(tmp_path: Path, config: Config) -> Iterator[Engine]:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     commits: list[int] = []
     made = Engine.open_writer(str(path), lambda frames, _: commits.append(frames), config)
     run(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL, body BLOB, CHECK (id > 0))")
@@ -111,7 +111,7 @@ def test_a_constraint_names_itself_and_its_code(engine: Engine, sql: str, code: 
 
 
 def test_foreign_keys_are_on(tmp_path: Path) -> None:
-    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     engine = Engine.open_writer(str(tmp_path / "db"))
     run(engine, "CREATE TABLE p (id INTEGER PRIMARY KEY)")
     run(engine, "CREATE TABLE c (p REFERENCES p (id))")
@@ -290,7 +290,7 @@ def test_a_disk_that_takes_no_more_gives_storage_full_and_nothing_applied(engine
 def test_a_commit_that_is_handed_on_has_no_time_that_could_be_over(tmp_path: Path) -> None:
     """Followers may take longer over a large one than its statement had, whose process was ended for that."""
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     ends: list[float] = []
     writer = Engine.open_writer(str(path), lambda _frames, _execution: ends.append(writer.query_times_out_at))
     script = Query("test", Mode.SCRIPT, (Statement("CREATE TABLE t (a); INSERT INTO t VALUES (1)"),), "", 9.0)
@@ -303,7 +303,7 @@ def test_a_commit_that_is_handed_on_has_no_time_that_could_be_over(tmp_path: Pat
 def test_a_file_that_the_disk_does_not_give_back_is_damaged(tmp_path: Path) -> None:
     """It was taken for a full disk, so the copy was never made anew."""
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     engine = Engine.open_writer(str(path), lambda _frames, _execution: None)
     run(engine, "CREATE TABLE t (a)")
     run(engine, "INSERT INTO t VALUES (zeroblob(100000))")
@@ -349,7 +349,7 @@ def test_one_value_in_many_columns_takes_no_more_memory_than_many_values(
 
 
 def test_a_wide_row_may_have_a_large_value(tmp_path: Path) -> None:
-    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     engine = Engine.open_writer(str(tmp_path / "db"), lambda _frames, _execution: None)
     run(engine, f"CREATE TABLE wide ({', '.join(f'c{number}' for number in range(100))})")
     for _ in range(2):
@@ -360,7 +360,7 @@ def test_a_wide_row_may_have_a_large_value(tmp_path: Path) -> None:
 
 
 def test_names_of_columns_count_as_what_they_take(tmp_path: Path) -> None:
-    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     engine = Engine.open_writer(str(tmp_path / "db"), None, Config(result_bytes=1 << 20))
     columns = ", ".join(f"c{number:0>500}" for number in range(200))
     run(engine, f"CREATE TABLE wide ({columns})")
@@ -374,7 +374,7 @@ def test_a_database_cannot_take_more_of_a_disk_than_its_bound(
 ) -> None:
     monkeypatch.setattr(limits, "DATABASE_BYTES", 64 << 10)
     path = tmp_path / "db"
-    path.write_bytes(EMPTY_DATABASE)
+    path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
     engine = Engine.open_writer(str(path), lambda _frames, _execution: None)
     run(engine, "CREATE TABLE t (a)")
     assert isinstance(error(engine, "INSERT INTO t VALUES (zeroblob(100000))"), StorageFull)

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import ExecutionResult, GroupRolledBack
+from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
 from raylite.actors.sqlite.trace import QueryTracer
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
 from raylite.policies.query import Dialect, Mode, Query, Statement, Value
@@ -88,7 +88,7 @@ class Database:
 
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
         path = folder / "db"
-        path.write_bytes(EMPTY_DATABASE)
+        path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
         self.commits = 0
         self.writer = Engine.open_writer(str(path), self._committed, config)
         self.ask(query((TABLE, ())))
@@ -187,7 +187,7 @@ def test_its_bounds_hold(tmp_path: Path) -> None:
         )
     assert isinstance(execution.error, LimitExceeded)
     assert database.ask(query((counted, (7,)))).results[0].rows == [(7,)]
-    with suppress(GroupRolledBack):
+    with suppress(GroupCommitRolledBack):
         database.writer.execute_group_commit([query((counted, (10**9,)))], 0.05)
         pytest.fail("it takes too long for the others")
     database.close()

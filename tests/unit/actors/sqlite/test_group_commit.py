@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import ExecutionResult, GroupRolledBack
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies.errors import Error
 from raylite.policies.query import Dialect, Mode, Query, Statement, Value
 
@@ -28,7 +28,7 @@ class Database:
 
     def __init__(self, folder: Path) -> None:
         path = folder / "db"
-        path.write_bytes(EMPTY_DATABASE)
+        path.write_bytes(EMPTY_DATABASE_FILE_CONTENT)
         self.commits: list[Sequence[ExecutionResult]] = []
         self.engine = Engine.open_writer(str(path), lambda _, done: self.commits.append(done))
         self.run("CREATE TABLE t (id INTEGER PRIMARY KEY, a UNIQUE)")
@@ -115,7 +115,7 @@ def test_after_an_error_nothing_has_happened_and_its_cause_is_named(
 ) -> None:
     wrong = ask((sql, ()))
     later = ask(("INSERT INTO t (id, a) VALUES (70, 70)", ()))  # puts the missing parent right
-    with pytest.raises(GroupRolledBack) as apart:
+    with pytest.raises(GroupCommitRolledBack) as apart:
         database.engine.execute_group_commit([ask((INSERT, (2,))), wrong, later], seconds)
     assert apart.value.failed_query is wrong
     assert database.commits == []

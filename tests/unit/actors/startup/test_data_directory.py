@@ -46,20 +46,20 @@ def test_other_users_of_the_machine_see_nothing_of_it(tmp_path: Path) -> None:
 def test_a_copy_on_any_node_starts_the_same_system(tmp_path: Path) -> None:
     first, node, head = (_directory(tmp_path / name) for name in ("first", "node", "head"))
     record = first.ensure_system_record()
-    node.store_metadata(record, MEMBERS, 7)
+    node.store_system_identity_and_followers(record, MEMBERS, 7)
     assert head.ensure_system_record([node.read_contents()]) == record
-    assert head.read_first_registry_members() == MEMBERS
+    assert head.read_initial_registry_followers() == MEMBERS
     assert head.read_contents().next_follower_number == 7
 
 
 def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
     record = directory.ensure_system_record()
-    directory.store_metadata(record, MEMBERS, 5)
-    directory.store_metadata(record, MEMBERS, 5)
+    directory.store_system_identity_and_followers(record, MEMBERS, 5)
+    directory.store_system_identity_and_followers(record, MEMBERS, 5)
     with pytest.raises(Corrupt, match="first start was interrupted"):
-        directory.store_metadata(record, Members(MEMBERS.current[:3]), 5)
-    assert directory.read_first_registry_members() == MEMBERS
+        directory.store_system_identity_and_followers(record, Members(MEMBERS.current[:3]), 5)
+    assert directory.read_initial_registry_followers() == MEMBERS
 
 
 def test_cold_storage_in_the_directory_goes_where_that_goes(tmp_path: Path) -> None:
@@ -83,7 +83,7 @@ def test_the_retention_stays_until_another_is_given(tmp_path: Path) -> None:
     directory = DataDirectory(tmp_path / "system")
     directory.ensure_system_record()
     day = 24 * 3600.0
-    assert [directory.update_retention_seconds(given) for given in (0, 90 * day, 0, 7 * day, 0)] == [
+    assert [directory.update_cold_retention_seconds(given) for given in (0, 90 * day, 0, 7 * day, 0)] == [
         30 * day, 90 * day, 90 * day, 7 * day, 7 * day,
     ]  # fmt: skip
     assert retention_days_to_seconds(7) == 7 * day
@@ -95,8 +95,8 @@ def test_the_retention_stays_until_another_is_given(tmp_path: Path) -> None:
 def test_numbers_of_followers_only_rise(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
     record = directory.ensure_system_record()
-    directory.store_metadata(record, None, 7)
-    directory.store_metadata(record, None, 5)
+    directory.store_system_identity_and_followers(record, None, 7)
+    directory.store_system_identity_and_followers(record, None, 5)
     assert directory.read_contents().next_follower_number == 7
 
 
@@ -117,7 +117,7 @@ def test_another_systems_copy_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ForeignDirectory, match=record.system_id):
         ours.ensure_system_record([theirs.read_contents()])
     with pytest.raises(ForeignDirectory):
-        ours.store_metadata(record, None, 0)
+        ours.store_system_identity_and_followers(record, None, 0)
 
 
 def test_nothing_is_founded_over_journals_whose_record_is_lost(tmp_path: Path) -> None:

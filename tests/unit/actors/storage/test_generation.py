@@ -23,7 +23,7 @@ from raylite.actors.storage.directory import (
     encode_idempotency_keys_file,
 )
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
-from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 
@@ -58,7 +58,7 @@ def replay(generation: DatabaseFileGeneration, entries: list[Entry], position: B
 
 
 def replayed(directory: DatabaseDirectory, primary: Primary) -> DatabaseFileGeneration:
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     replay(generation, primary.entries, primary.tail)
     return generation
 
@@ -89,23 +89,23 @@ def test_an_id_that_was_half_written_is_made_anew(tmp_path: Path) -> None:
 
 def test_who_does_not_get_a_directory_takes_a_fresh_one_that_is_removed_later(tmp_path: Path) -> None:
     first = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
-    second = DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0)
+    second = DatabaseDirectory.lock_or_create_fallback_dir(tmp_path / "a", 0)
     assert second.path.parent == tmp_path
     assert second.path != first.path
     assert second.id != first.id
     first.unlock()
-    third = DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0)
+    third = DatabaseDirectory.lock_or_create_fallback_dir(tmp_path / "a", 0)
     assert third.path == first.path
     assert second.path.exists(), "it is in use"
     third.unlock()
     second.unlock()
-    DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0).unlock()
+    DatabaseDirectory.lock_or_create_fallback_dir(tmp_path / "a", 0).unlock()
     assert not second.path.exists()
 
 
 def test_a_first_generation_is_the_empty_image_at_the_origin(directory: DatabaseDirectory) -> None:
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
-    assert generation.database_path.read_bytes() == EMPTY_DATABASE
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
+    assert generation.database_path.read_bytes() == EMPTY_DATABASE_FILE_CONTENT
     assert generation.applied_position == initial_bookmark(DATABASE)
     assert generation.replay_target_position is None
     assert generation.previous_file_discard_reason == ""
@@ -118,7 +118,7 @@ def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
     assert first.database_path.read_bytes() == primary.path.read_bytes()
     for suffix in ("-wal", "-shm"):
         first.database_path.with_name(f"database{suffix}").write_bytes(b"left over")
-    second = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    second = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert second.previous_file_discard_reason == ""
     assert second.applied_position == primary.tail
     assert second.folder_path != first.folder_path
@@ -129,7 +129,7 @@ def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
 
 def test_a_folder_is_never_used_twice(directory: DatabaseDirectory) -> None:
     names = [
-        DatabaseFileGeneration.create_from_previous(directory, DATABASE).folder_path.name for _ in range(3)
+        DatabaseFileGeneration.take_over_previous_file(directory, DATABASE).folder_path.name for _ in range(3)
     ]
     names += [
         DatabaseFileGeneration.create_empty(directory, DATABASE, "for a reason").folder_path.name
@@ -140,11 +140,11 @@ def test_a_folder_is_never_used_twice(directory: DatabaseDirectory) -> None:
 
 def test_a_replay_goes_on_where_the_file_is(directory: DatabaseDirectory, primary: Primary) -> None:
     replay(
-        DatabaseFileGeneration.create_from_previous(directory, DATABASE),
+        DatabaseFileGeneration.take_over_previous_file(directory, DATABASE),
         primary.entries[:3],
         primary.entries[2].position,
     )
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert generation.applied_position == primary.entries[2].position
     replay(generation, primary.entries[3:], primary.tail)
     assert generation.database_path.read_bytes() == primary.path.read_bytes()
@@ -154,11 +154,11 @@ def test_a_replay_that_was_cut_short_leaves_a_goal_that_the_next_must_pass(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
     goal = primary.entries[-1].position
-    running = DatabaseFileReplay(DatabaseFileGeneration.create_from_previous(directory, DATABASE), goal)
+    running = DatabaseFileReplay(DatabaseFileGeneration.take_over_previous_file(directory, DATABASE), goal)
     running.__enter__()
     running.apply_chunk(primary.entries[0].encoded[0])
     running.__exit__(KeyboardInterrupt)
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert (generation.applied_position, generation.replay_target_position) == (
         initial_bookmark(DATABASE),
         goal,
@@ -182,12 +182,12 @@ def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
             running.apply_chunk(one)
         running.__exit__(KeyboardInterrupt)
         replay(
-            DatabaseFileGeneration.create_from_previous(directory, DATABASE),
+            DatabaseFileGeneration.take_over_previous_file(directory, DATABASE),
             entries[start + 1 : end + 1],
             entries[end].position,
         )
         Engine.open_replica_reader(str(directory.generation_folders()[-1] / "database")).close()
-        generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+        generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
         assert (generation.applied_position, generation.replay_target_position) == (
             entries[end].position,
             entries[goal].position,
@@ -203,7 +203,7 @@ def test_a_goal_of_an_epoch_before_that_of_the_end_is_not_in_the_log(
     """The log was rebuilt without its last entries; the goal would never have been reached."""
     with closing(Primary(tmp_path / "other", epoch=2)) as rebuilt:
         rebuilt.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
-        generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+        generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
         generation.set_replay_target_position(primary.tail)
         with pytest.raises(Corrupt, match="may contain newer writes"):
             replay(generation, rebuilt.entries, rebuilt.tail)
@@ -214,7 +214,7 @@ def test_a_goal_that_is_not_in_the_log_is_corrupt(
 ) -> None:
     lost = Primary(tmp_path / "other", epoch=2)
     lost.run("CREATE TABLE lost (x)")
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     generation.set_replay_target_position(lost.tail)
     lost.close()
     with pytest.raises(Corrupt, match="did not reach the target entry"):
@@ -226,7 +226,7 @@ def test_a_goal_that_is_not_in_the_log_is_corrupt(
 def test_a_replay_that_ends_too_early_is_corrupt(
     directory: DatabaseDirectory, primary: Primary, kept: int
 ) -> None:
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     with pytest.raises(Corrupt):
         replay(generation, primary.entries[:kept], primary.tail)
     assert generation.replay_target_position == primary.tail
@@ -235,7 +235,7 @@ def test_a_replay_that_ends_too_early_is_corrupt(
 def test_a_replay_takes_nothing_out_of_order_and_nothing_beyond_its_end(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     with pytest.raises(Corrupt), DatabaseFileReplay(generation, primary.tail) as running:
         running.apply_chunk(primary.entries[2].encoded[0])
     with pytest.raises(Corrupt):
@@ -254,21 +254,21 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
     _, hard = limit = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 30, hard))
     try:
-        again = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+        again = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
     assert "page 1 gives an invalid database size" in again.previous_file_discard_reason
     assert (again.applied_position, again.replay_target_position, again.database_path.read_bytes()) == (
         initial_bookmark(DATABASE),
         None,
-        EMPTY_DATABASE,
+        EMPTY_DATABASE_FILE_CONTENT,
     )
     replay(again, primary.entries, primary.tail)
     assert again.database_path.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_goal_is_never_lowered(directory: DatabaseDirectory, primary: Primary) -> None:
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     generation.set_replay_target_position(primary.entries[3].position)
     with pytest.raises(Corrupt):
         generation.set_replay_target_position(primary.entries[1].position)
@@ -287,7 +287,7 @@ def change(directory: DatabaseDirectory, record: DatabaseFileMetadata | None, wh
         case "no file":
             database.unlink()
         case "two files":
-            (directory.create_generation_folder() / "database").write_bytes(EMPTY_DATABASE)
+            (directory.create_generation_folder() / "database").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
         case "half a page":
             with database.open("r+b") as file:
                 file.truncate(PAGE_SIZE + 100)
@@ -316,9 +316,9 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
 ) -> None:
     replayed(directory, primary)
     change(directory, directory.read_file_metadata(), what)
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert generation.previous_file_discard_reason
-    assert generation.database_path.read_bytes() == EMPTY_DATABASE
+    assert generation.database_path.read_bytes() == EMPTY_DATABASE_FILE_CONTENT
     assert (generation.applied_position, generation.replay_target_position) == (
         initial_bookmark(DATABASE),
         None,
@@ -328,7 +328,7 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
 
 def test_the_file_of_another_database_is_thrown_away(directory: DatabaseDirectory, primary: Primary) -> None:
     replayed(directory, primary)
-    generation = DatabaseFileGeneration.create_from_previous(directory, "other")
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, "other")
     assert generation.previous_file_discard_reason
     assert generation.applied_position == initial_bookmark("other")
 
@@ -337,17 +337,17 @@ def test_a_forgotten_copy_begins_empty(directory: DatabaseDirectory, primary: Pr
     forgotten = replayed(directory, primary)
     forgotten.invalidate()
     forgotten.set_applied_position(primary.entries[0].position)
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert generation.applied_position == initial_bookmark(DATABASE)
-    assert generation.database_path.read_bytes() == EMPTY_DATABASE
+    assert generation.database_path.read_bytes() == EMPTY_DATABASE_FILE_CONTENT
 
 
 def test_a_process_that_died_before_its_first_record_leaves_nothing_that_counts(
     directory: DatabaseDirectory,
 ) -> None:
     (directory.create_generation_folder() / "database").write_bytes(b"x" * PAGE_SIZE)
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
-    assert generation.database_path.read_bytes() == EMPTY_DATABASE
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
+    assert generation.database_path.read_bytes() == EMPTY_DATABASE_FILE_CONTENT
 
 
 @pytest.mark.parametrize(
@@ -360,7 +360,7 @@ def test_a_record_of_any_bytes_leads_to_an_empty_file(
 ) -> None:
     replayed(directory, primary)
     (directory.path / "record").write_bytes(record)
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert generation.previous_file_discard_reason
     assert generation.applied_position == initial_bookmark(DATABASE)
 
@@ -383,9 +383,9 @@ def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> 
     async def main() -> None:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
         owner = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
-        owner.spool_folder.mkdir()
+        owner.temp_file_folder.mkdir()
         cancelled, waiting = (
-            asyncio.create_task(DatabaseDirectory.lock_or_create_substitute_async(owner.path, 30))
+            asyncio.create_task(DatabaseDirectory.lock_or_create_fallback_dir_async(owner.path, 30))
             for _ in range(2)
         )
         await asyncio.sleep(0)
@@ -396,7 +396,7 @@ def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> 
         owner.unlock()
         successor = await waiting
         assert successor.id == owner.id
-        assert not successor.spool_folder.exists()
+        assert not successor.temp_file_folder.exists()
         successor.unlock()
 
     asyncio.run(main())

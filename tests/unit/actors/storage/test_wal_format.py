@@ -22,7 +22,7 @@ from raylite.actors.storage.wal_format import (
     checksum,
     fill_frame_checksums,
     frame_offset,
-    write_frame_page,
+    write_page_into_frame_buffer,
 )
 from raylite.policies.errors import Corrupt
 
@@ -44,7 +44,7 @@ def test_frames_are_sealed_as_the_loop_over_words_would(order: ByteOrder, seed: 
     randbytes = Random(seed).randbytes
     frames = bytearray(3 * FRAME_BYTES)
     for index in range(3):
-        write_frame_page(frames, index, index + 1, 0, randbytes(PAGE_SIZE))
+        write_page_into_frame_buffer(frames, index, index + 1, 0, randbytes(PAGE_SIZE))
     total = fill_frame_checksums(frames, b"saltsalt", start, order)
     for index in range(3):
         upto = bytes(frames[: (index + 1) * FRAME_BYTES])

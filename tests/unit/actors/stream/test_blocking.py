@@ -15,9 +15,9 @@ from tests.unit.stream_world import DIALLER, KEY, LISTENER, run_on, until
 
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.stream.blocking import BlockingConnection
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.handshake import Endpoint, Identity, TlsContexts, derive_key
+from raylite.actors.stream.handshake import Endpoint, Identity, TlsContexts, derive_auth_key
 from raylite.actors.stream.server import Server
 from raylite.policies.errors import NoReply, ParameterError, Unauthorized, Unreachable
 from raylite.policies.query import Answer, Mode, Query, Rows, Statement, StatementMeta
@@ -32,7 +32,7 @@ def asked(value: object) -> Query:
     return Query("db", Mode.RUN, (Statement("SELECT ?", (value,)),), "", 5.0)  # type: ignore[arg-type]
 
 
-def echo(_: Connection | None, message: Payload) -> Answer | Awaitable[None]:
+def echo(_: Connection | None, message: WireMessage) -> Answer | Awaitable[None]:
     """The first parameter; "silence" is never answered."""
     assert isinstance(message, Query)
     value = message.statements[0].params[0]
@@ -95,7 +95,7 @@ def test_after_a_silence_or_an_end_it_is_closed_so_that_no_late_answer_is_taken_
 
 def test_it_goes_only_to_the_actor_that_it_means_and_that_has_its_key() -> None:
     def use(endpoint: Endpoint) -> None:
-        stranger = Identity("driver", "enam", derive_key(b"another", "system"))
+        stranger = Identity("driver", "enam", derive_auth_key(b"another", "system"))
         with pytest.raises(Unauthorized):
             dial(endpoint, identity=stranger)
         with pytest.raises(Unreachable, match="the address now belongs to"):

@@ -14,10 +14,10 @@ from raylite.actors.stream.codec import (
     REQUEST,
     Frame,
     FrameParser,
-    Payload,
+    WireMessage,
     append_frame,
-    append_payload_frame,
-    decode_payload,
+    append_message_frame,
+    decode_wire_message,
 )
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.handshake import ClientHandshake, Endpoint, ServerHandshake
@@ -31,7 +31,7 @@ def run(request: pytest.FixtureRequest) -> Run:
     return partial(run_on, request.param)
 
 
-def no_handler(_connection: Connection, _message: Payload) -> None:
+def no_handler(_connection: Connection, _message: WireMessage) -> None:
     raise AssertionError("nothing may be asked here")
 
 
@@ -61,12 +61,12 @@ class Raw:
             self.frames.feed(data)
         return Frame(frame.kind, frame.request_number, memoryview(bytes(frame.payload)))
 
-    def send(self, kind: int, number: int, payload: Payload | bytes) -> None:
+    def send(self, kind: int, number: int, payload: WireMessage | bytes) -> None:
         buffer = bytearray()
         if isinstance(payload, bytes):
             append_frame(buffer, kind, number, payload)
         else:
-            append_payload_frame(buffer, kind, number, payload)
+            append_message_frame(buffer, kind, number, payload)
         self.writer.write(bytes(buffer))
 
     async def was_dropped(self) -> bool:
@@ -205,10 +205,10 @@ def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
         raw, dialling = await Raw.dial(server), ClientHandshake(DIALLER, server.endpoint)
         raw.writer.write(dialling.encode_hello())
         buffer = bytearray(dialling.receive(await raw.frame())[1])
-        append_payload_frame(buffer, REQUEST, 9, InspectLog("db"))
+        append_message_frame(buffer, REQUEST, 9, InspectLog("db"))
         raw.writer.write(bytes(buffer))
         frame = await raw.frame()
-        assert (frame.kind, frame.request_number, decode_payload(frame.payload)) == (
+        assert (frame.kind, frame.request_number, decode_wire_message(frame.payload)) == (
             REPLY,
             9,
             InspectLog("db"),
@@ -232,7 +232,7 @@ def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
     ],
 )
 def test_a_member_that_breaks_the_protocol_is_dropped_and_nobody_crashes(
-    run: Run, kind: int, payload: Payload | bytes, reason: str
+    run: Run, kind: int, payload: WireMessage | bytes, reason: str
 ) -> None:
     async def body() -> None:
         crashes: list[BaseException] = []
@@ -268,10 +268,10 @@ def test_a_flood_of_requests_is_read_only_as_far_as_the_bound(
     monkeypatch.setattr(limits, "MAX_REQUESTS_PER_CONNECTION", 16)
 
     async def body() -> None:
-        waiting: list[asyncio.Future[Payload | None]] = []
+        waiting: list[asyncio.Future[WireMessage | None]] = []
         most = 0
 
-        def handler(connection: Connection, _message: Payload) -> asyncio.Future[Payload | None]:
+        def handler(connection: Connection, _message: WireMessage) -> asyncio.Future[WireMessage | None]:
             nonlocal most
             most = max(most, connection.unanswered_incoming_count)
             waiting.append(asyncio.get_running_loop().create_future())
@@ -306,7 +306,7 @@ def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
         other = await connect(DIALLER, server.endpoint, no_handler)
         await until(lambda: connection.unanswered_incoming_count > 0)
         assert await other.call(InspectLog("db")) == LARGE
-        assert connection._send_buffer.unsent_bytes <= limits.WRITE_BUFFER_BYTES + (3 << 20)
+        assert connection._send_buffer.unsent_bytes <= limits.SOCKET_WRITE_BUFFER_BYTES + (3 << 20)
         for number in range(64):
             assert (await raw.frame()).request_number == number
         assert connection.unanswered_incoming_count == 0
@@ -345,9 +345,9 @@ def test_a_peer_that_does_not_read_holds_up_only_itself(run: Run, monkeypatch: p
         assert isinstance(results[0], Overloaded)
         assert stuck._send_buffer.unsent_bytes <= limits.MAX_UNSENT_BYTES_PER_CONNECTION + (2 << 20)
         assert await lively.ping() < 5
-        assert stuck._send_buffer.unsent_bytes > limits.WRITE_BUFFER_BYTES
+        assert stuck._send_buffer.unsent_bytes > limits.SOCKET_WRITE_BUFFER_BYTES
         wake.set()
-        await until(lambda: stuck._send_buffer.unsent_bytes <= limits.WRITE_BUFFER_BYTES)
+        await until(lambda: stuck._send_buffer.unsent_bytes <= limits.SOCKET_WRITE_BUFFER_BYTES)
         waiting = stuck.pending_request_count
         assert waiting >= 20
         stuck.close()

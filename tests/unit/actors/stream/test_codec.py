@@ -18,12 +18,12 @@ from raylite.actors.stream.codec import (
     REPLY,
     REQUEST,
     FrameParser,
-    Payload,
     ProtocolViolation,
+    WireMessage,
     append_frame,
-    append_payload_frame,
-    decode_payload,
-    encode_payload,
+    append_message_frame,
+    decode_wire_message,
+    encode_wire_message,
 )
 from raylite.policies import limits
 from raylite.policies.bookmark import initial_bookmark
@@ -67,7 +67,7 @@ ROWS = st.builds(
     st.lists(st.tuples(VALUES, VALUES), max_size=4),
     st.just(META),
 )
-PAYLOADS: st.SearchStrategy[Payload] = st.one_of(
+PAYLOADS: st.SearchStrategy[WireMessage] = st.one_of(
     QUERIES,
     st.builds(
         Answer,
@@ -187,52 +187,56 @@ def test_a_taken_frame_leaves_nothing_behind() -> None:
 
 
 @given(PAYLOADS)
-def test_payloads_come_back_as_they_were(payload: Payload) -> None:
-    assert decode_payload(encode_payload(payload)) == payload
+def test_payloads_come_back_as_they_were(payload: WireMessage) -> None:
+    assert decode_wire_message(encode_wire_message(payload)) == payload
     buffer = bytearray(b"before")
-    size = append_payload_frame(buffer, REQUEST, 5, payload)
+    size = append_message_frame(buffer, REQUEST, 5, payload)
     frames = FrameParser(1 << 20)
     frames.feed(bytes(buffer[6:]))
     frame = frames.next_frame()
     assert frame is not None
     assert (frame.kind, frame.request_number, len(frame.payload)) == (REQUEST, 5, size)
-    assert decode_payload(frame.payload) == payload
+    assert decode_wire_message(frame.payload) == payload
 
 
 @given(st.binary(max_size=120))
 def test_random_bytes_are_no_payload_or_one_that_encodes_again(data: bytes) -> None:
     try:
-        payload = decode_payload(data)
+        payload = decode_wire_message(data)
     except ProtocolViolation:
         return
-    assert same(decode_payload(encode_payload(payload)), payload)
+    assert same(decode_wire_message(encode_wire_message(payload)), payload)
 
 
 @given(PAYLOADS, st.data())
-def test_corrupt_payloads_are_refused_or_read_as_some_payload(payload: Payload, data: st.DataObject) -> None:
-    whole = bytearray(encode_payload(payload))
+def test_corrupt_payloads_are_refused_or_read_as_some_payload(
+    payload: WireMessage, data: st.DataObject
+) -> None:
+    whole = bytearray(encode_wire_message(payload))
     at = data.draw(st.integers(0, len(whole) - 1))
     whole[at] = data.draw(st.integers(0, 255))
     whole += data.draw(st.binary(max_size=3))
     try:
-        found = decode_payload(bytes(whole))
+        found = decode_wire_message(bytes(whole))
     except ProtocolViolation:
         return
     assert isinstance(found, msgspec.Struct)
-    assert same(decode_payload(encode_payload(found)), found)
+    assert same(decode_wire_message(encode_wire_message(found)), found)
 
 
-def same(one: Payload, other: Payload) -> bool:
-    return one == other or encode_payload(one) == encode_payload(other)  # NaN is not equal to itself
+def same(one: WireMessage, other: WireMessage) -> bool:
+    return one == other or encode_wire_message(one) == encode_wire_message(
+        other
+    )  # NaN is not equal to itself
 
 
 @settings(max_examples=30)
 @given(PAYLOADS)
-def test_every_truncation_of_a_payload_is_refused(payload: Payload) -> None:
-    whole = encode_payload(payload)
+def test_every_truncation_of_a_payload_is_refused(payload: WireMessage) -> None:
+    whole = encode_wire_message(payload)
     for cut in range(len(whole)):
         with pytest.raises(ProtocolViolation):
-            decode_payload(whole[:cut])
+            decode_wire_message(whole[:cut])
 
 
 FOREIGN: list[object] = [
@@ -251,32 +255,32 @@ def test_values_that_sqlite_does_not_have_are_refused_in_queries_and_answers(val
     answer = ["Answer", [[["a"], [[1], [value]], meta]], "", "p", "weur", True, False]
     for foreign in (query, answer):
         with pytest.raises(ProtocolViolation, match="SQLite"):
-            decode_payload(msgspec.msgpack.encode(foreign))
+            decode_wire_message(msgspec.msgpack.encode(foreign))
 
 
 @pytest.mark.parametrize("message", [["Eval", "db"], ["Query"], [], None, "Query", {"type": "Inspect"}, 7])
 def test_only_messages_of_the_union_are_accepted(message: object) -> None:
     with pytest.raises(ProtocolViolation):
-        decode_payload(msgspec.msgpack.encode(message))
+        decode_wire_message(msgspec.msgpack.encode(message))
 
 
 def test_deep_nesting_is_refused_without_a_crash() -> None:
-    nested = b"\x93" + encode_payload(InspectLog("db"))[1:] + b"\x91" * 200_000 + b"\xc0"
+    nested = b"\x93" + encode_wire_message(InspectLog("db"))[1:] + b"\x91" * 200_000 + b"\xc0"
     with pytest.raises(ProtocolViolation):
-        decode_payload(nested)
+        decode_wire_message(nested)
 
 
 def test_a_huge_declared_array_is_refused() -> None:
     declared = b"\x96\xa5Query\xa1d\xa3run\xdd\xff\xff\xff\xff"
     with pytest.raises(ProtocolViolation):
-        decode_payload(declared)
+        decode_wire_message(declared)
 
 
 @pytest.mark.parametrize("value", ["\ud800", 2**64, -(2**63) - 1])
 def test_a_query_that_cannot_be_encoded_is_the_callers_fault_and_leaves_no_trace(value: str | int) -> None:
     buffer = bytearray(b"before")
     with pytest.raises(ParameterError, match="Nothing was applied"):
-        append_payload_frame(
+        append_message_frame(
             buffer, REQUEST, 1, Query("db", Mode.RUN, (Statement("SELECT ?", (value,)),), "", 1.0)
         )
     assert buffer == b"before"
@@ -285,13 +289,13 @@ def test_a_query_that_cannot_be_encoded_is_the_callers_fault_and_leaves_no_trace
 def test_an_answer_that_cannot_be_encoded_is_our_own_fault() -> None:
     buffer = bytearray(b"before")
     with pytest.raises(UnicodeEncodeError):
-        append_payload_frame(buffer, REPLY, 1, InspectLog("\ud800"))
+        append_message_frame(buffer, REPLY, 1, InspectLog("\ud800"))
     assert buffer == b"before"
 
 
 def test_not_a_number_and_infinity_travel() -> None:
     query = Query("db", Mode.RUN, (Statement("SELECT ?, ?", (math.nan, math.inf)),), "", 1.0)
-    found = decode_payload(encode_payload(query))
+    found = decode_wire_message(encode_wire_message(query))
     assert isinstance(found, Query)
     first, second = found.statements[0].params
     assert isinstance(first, float)
@@ -324,7 +328,7 @@ def test_the_frame_of_an_empty_ping_is_thirteen_bytes() -> None:
 
 def test_an_append_of_one_page_costs_little_more_than_the_page() -> None:
     append = Append("d" * 32, "i" * 16, 1, 1, "dir", PLACE, [bytes(4200)], PLACE, PLACE)
-    assert len(encode_payload(append)) < 4200 + 300
+    assert len(encode_wire_message(append)) < 4200 + 300
 
 
 @pytest.mark.parametrize(
@@ -335,9 +339,9 @@ def test_an_append_of_one_page_costs_little_more_than_the_page() -> None:
         RunImport("transfer", "digest", math.nan),
     ],
 )
-def test_no_deadline_is_made_of_what_is_no_number(payload: Payload) -> None:
+def test_no_deadline_is_made_of_what_is_no_number(payload: WireMessage) -> None:
     with pytest.raises(ProtocolViolation):
-        decode_payload(encode_payload(payload))
+        decode_wire_message(encode_wire_message(payload))
 
 
 def test_a_failure_whose_fields_give_no_text_is_an_error_that_has_one() -> None:

@@ -28,7 +28,7 @@ def test_only_a_request_that_was_handled_has_an_unknown_outcome(run, distance):
             connection.send_with_callback(append(1), results.append)
             await until(lambda: other.unanswered_incoming_count == 1)
             connection.send_with_callback(append(2), results.append)
-            connection._send_buffer.flush_without_delay()
+            connection._send_buffer.flush_skipping_simulated_delay()
             other.begin_shutdown()
             await until(lambda: len(results) == 2)
             assert [type(one) for one in results] == [NoReply, Unreachable]
@@ -67,7 +67,9 @@ def test_stop_ends_although_the_peer_never_closes(run, monkeypatch):
 
 
 def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
-    large = Query("db", Mode.RUN, (Statement("", (bytes(32 * limits.WRITE_BUFFER_BYTES),)),), "", 1.0, True)
+    large = Query(
+        "db", Mode.RUN, (Statement("", (bytes(32 * limits.SOCKET_WRITE_BUFFER_BYTES),)),), "", 1.0, True
+    )
 
     def handler(connection, message):
         return large if message.number == 1 else agree(connection, message)

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.stream.codec import AUTH_PROOF, WELCOME, Frame, FrameParser, ProtocolViolation
+from raylite.actors.stream.codec import AUTH_PROOF, HANDSHAKE_WELCOME, Frame, FrameParser, ProtocolViolation
 from raylite.actors.stream.handshake import (
     ClientHandshake,
     Endpoint,
@@ -19,14 +19,14 @@ from raylite.actors.stream.handshake import (
     Identity,
     Peer,
     ServerHandshake,
-    derive_key,
+    derive_auth_key,
     hkdf,
 )
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unauthorized, Unreachable
 from raylite.policies.versions import PROTOCOL
 
-KEY = derive_key(b"token", "system")
+KEY = derive_auth_key(b"token", "system")
 DIALLER = Identity("primary:shop", "weur", KEY, "p1")
 LISTENER = Identity("follower:1", "enam", KEY, "p2")
 ENDPOINT = Endpoint("127.0.0.1", 4000, "follower:1", "enam")
@@ -56,7 +56,7 @@ def test_both_sides_learn_who_the_other_is() -> None:
 
 def test_a_listener_with_another_key_is_unauthorized() -> None:
     dialling = ClientHandshake(DIALLER, ENDPOINT)
-    listening = ServerHandshake(replace(LISTENER, auth_key=derive_key(b"token", "another system")))
+    listening = ServerHandshake(replace(LISTENER, auth_key=derive_auth_key(b"token", "another system")))
     with pytest.raises(Unauthorized):
         dialling.receive(frame(answer(listening, dialling.encode_hello())))
 
@@ -69,7 +69,11 @@ def mac(key: bytes, side: bytes, hello: Frame, welcome: bytes) -> bytes:
 
 @pytest.mark.parametrize(
     ("key", "side", "accepted"),
-    [(KEY, b"dialler", True), (KEY, b"listener", False), (derive_key(b"guess", "system"), b"dialler", False)],
+    [
+        (KEY, b"dialler", True),
+        (KEY, b"listener", False),
+        (derive_auth_key(b"guess", "system"), b"dialler", False),
+    ],
     ids=["the dialler's own", "the listener's", "another key's"],
 )
 def test_only_the_diallers_own_mac_under_the_key_is_a_proof(
@@ -133,7 +137,7 @@ def test_a_dialler_refuses_a_listener_of_another_name_that_holds_the_key() -> No
     welcome = msgspec.msgpack.encode(("follower:2", "enam", "p2", bytes(32)))
     payload = mac(KEY, b"listener", hello, welcome) + welcome
     with pytest.raises(Unreachable, match="the address now belongs to follower:2"):
-        dialling.receive(Frame(WELCOME, hello.request_number, memoryview(payload)))
+        dialling.receive(Frame(HANDSHAKE_WELCOME, hello.request_number, memoryview(payload)))
 
 
 def replace_actor(actor: str) -> Endpoint:
@@ -193,13 +197,13 @@ def test_garbage_is_never_accepted(kind: int, number: int, payload: bytes) -> No
 def test_a_welcome_before_its_time_is_a_violation() -> None:
     dialling, listening = ClientHandshake(DIALLER, ENDPOINT), ServerHandshake(LISTENER)
     welcome = frame(answer(listening, dialling.encode_hello()))
-    assert welcome.kind == WELCOME
+    assert welcome.kind == HANDSHAKE_WELCOME
     with pytest.raises(ProtocolViolation):
         ServerHandshake(LISTENER).receive(welcome)
 
 
 def test_keys_differ_by_token_and_by_system() -> None:
-    keys = {derive_key(token, system) for token in (b"a", b"b") for system in ("s", "t")}
+    keys = {derive_auth_key(token, system) for token in (b"a", b"b") for system in ("s", "t")}
     assert len(keys) == 4
     assert all(len(key) == 32 for key in keys)
 

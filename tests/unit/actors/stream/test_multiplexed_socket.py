@@ -18,9 +18,9 @@ from raylite.actors.stream.codec import (
     PING,
     REQUEST,
     FrameParser,
-    Payload,
+    WireMessage,
     append_frame,
-    append_payload_frame,
+    append_message_frame,
 )
 from raylite.actors.stream.connection import Connection, RequestHandler, WriteBatcher
 from raylite.actors.stream.group import LocalActor
@@ -33,7 +33,7 @@ HOST = "host:enam:0"
 LATENCY_SECONDS = 0.01
 
 
-def echo(connection: Connection, message: Payload) -> Payload:
+def echo(connection: Connection, message: WireMessage) -> WireMessage:
     return message
 
 
@@ -193,7 +193,9 @@ def test_stalled_reader_gets_one_window_and_blocks_no_neighbour() -> None:
         resume = stall(world, "primary:stalled")
         replies = asyncio.gather(*(stalled.start_request(LARGE) for _ in range(12)))
         await asyncio.sleep(5)
-        assert world.out.written_bytes < channels.FLOW_CONTROL_WINDOW_BYTES + wire.MAX_DATA_BYTES
+        assert (
+            world.out.written_bytes < channels.FLOW_CONTROL_WINDOW_BYTES + wire.MAX_DATA_FRAME_PAYLOAD_BYTES
+        )
         assert await other.call(LARGE) == LARGE
         resume()
         assert await replies == [None] * 12
@@ -227,7 +229,9 @@ def test_both_sides_limit_the_number_of_channels(monkeypatch: pytest.MonkeyPatch
         first.close()
         await world.open("primary:c")
         world.inject(
-            wire.OPEN, 99, wire.encode_open_request(wire.OpenChannelRequest("primary:a", "x", "weur"))
+            wire.OPEN_FRAME_KIND,
+            99,
+            wire.encode_open_request(wire.OpenChannelRequest("primary:a", "x", "weur")),
         )
         assert world.listener.channel_count == 2
 
@@ -235,7 +239,7 @@ def test_both_sides_limit_the_number_of_channels(monkeypatch: pytest.MonkeyPatch
 
 
 def test_bug_in_a_handler_ends_only_its_channel_and_reaches_only_its_guest() -> None:
-    def broken(connection: Connection, message: Payload) -> None:
+    def broken(connection: Connection, message: WireMessage) -> None:
         raise KeyError("a bug")
 
     async def main() -> None:
@@ -253,13 +257,13 @@ def test_bug_in_a_handler_ends_only_its_channel_and_reaches_only_its_guest() -> 
 @pytest.mark.parametrize(
     "frames",
     [
-        [(wire.DATA, b"\xff" * 20)],
-        [(wire.CREDIT, b"x")],
-        [(wire.CREDIT, wire.encode_credit(1))],
-        [(wire.ACCEPT, b"")],
+        [(wire.DATA_FRAME_KIND, b"\xff" * 20)],
+        [(wire.CREDIT_FRAME_KIND, b"x")],
+        [(wire.CREDIT_FRAME_KIND, wire.encode_credit(1))],
+        [(wire.ACCEPT_FRAME_KIND, b"")],
         [
-            (wire.DATA, FRAME_HEADER_STRUCT.pack(1 << 27, 1, 1)),
-            *[(wire.DATA, bytes(wire.MAX_DATA_BYTES))] * 128,
+            (wire.DATA_FRAME_KIND, FRAME_HEADER_STRUCT.pack(1 << 27, 1, 1)),
+            *[(wire.DATA_FRAME_KIND, bytes(wire.MAX_DATA_FRAME_PAYLOAD_BYTES))] * 128,
         ],
     ],
     ids=["garbage", "short credit", "excess credit", "accept", "beyond the window"],
@@ -281,7 +285,7 @@ def test_violation_ends_only_its_channel(frames: list[tuple[int, bytes]]) -> Non
 @pytest.mark.parametrize("seed", range(10))
 def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
     random, request = Random(seed), bytearray()
-    append_payload_frame(request, REQUEST, 1, append(1))
+    append_message_frame(request, REQUEST, 1, append(1))
     opening = wire.encode_open_request(wire.OpenChannelRequest("primary:a", "x", "weur"))
     payloads = (
         b"",
@@ -297,15 +301,22 @@ def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
         await world.open("primary:a")
         world.back.is_stalled = True
         for _ in range(300):
-            kind = random.choice((PING, *range(wire.OPEN, wire.CLOSE + 1), wire.DATA, wire.DATA))
-            if kind == wire.OPEN:
+            kind = random.choice(
+                (
+                    PING,
+                    *range(wire.OPEN_FRAME_KIND, wire.CLOSE_FRAME_KIND + 1),
+                    wire.DATA_FRAME_KIND,
+                    wire.DATA_FRAME_KIND,
+                )
+            )
+            if kind == wire.OPEN_FRAME_KIND:
                 newest += 1
                 world.inject(kind, newest, random.choice((opening, opening, *payloads)))
             else:
                 world.inject(kind, newest - random.randrange(2), random.choice(payloads))
             await asyncio.sleep(0)
         assert world.listener.is_open
-        world.inject(random.randrange(wire.CLOSE + 1, 256), 1)
+        world.inject(random.randrange(wire.CLOSE_FRAME_KIND + 1, 256), 1)
         await asyncio.sleep(1)
         assert (world.listener.is_open, world.listener.channel_count, world.listener._buffered_bytes) == (
             False,
@@ -322,7 +333,9 @@ def test_reused_channel_number_ends_the_socket() -> None:
         world = World()
         connection = await world.open("primary:a")
         world.inject(
-            wire.OPEN, 1, wire.encode_open_request(wire.OpenChannelRequest("primary:a", "x", "weur"))
+            wire.OPEN_FRAME_KIND,
+            1,
+            wire.encode_open_request(wire.OpenChannelRequest("primary:a", "x", "weur")),
         )
         await connection.close_reason_future
         assert not world.listener.is_open
@@ -332,7 +345,7 @@ def test_reused_channel_number_ends_the_socket() -> None:
 
 def test_close_delivers_the_backlog_and_frees_both_sides() -> None:
     async def main() -> None:
-        world, received = World(), list[Payload]()
+        world, received = World(), list[WireMessage]()
         connection = await world.open("primary:a", lambda _, message: received.append(message))
         connection.send_with_callback(append(1, 3 << 20), lambda reply: None)
         connection.close()

@@ -11,7 +11,7 @@ import pytest
 from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on, until
 
 from raylite.actors.core.messages import InspectLog
-from raylite.actors.stream.codec import REQUEST, FrameParser, Payload
+from raylite.actors.stream.codec import REQUEST, FrameParser, WireMessage
 from raylite.actors.stream.connection import Connection, SendBuffer, WriteBatcher
 from raylite.actors.stream.handshake import Identity
 from raylite.actors.stream.server import Server, connect
@@ -38,7 +38,7 @@ class Written(asyncio.Transport):
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        assert high == limits.WRITE_BUFFER_BYTES
+        assert high == limits.SOCKET_WRITE_BUFFER_BYTES
 
     def numbers(self) -> list[int]:
         frames = FrameParser(limits.MAX_FRAME_BYTES)
@@ -110,7 +110,7 @@ def test_much_in_one_turn_does_not_gather(run: Run) -> None:
         outgoing = made(transport)
         for number in range(1, 9):
             outgoing.queue_frame(REQUEST, number, append(number, 1 << 19), is_request=True)
-            assert outgoing.unsent_bytes <= limits.WRITE_BUFFER_BYTES
+            assert outgoing.unsent_bytes <= limits.SOCKET_WRITE_BUFFER_BYTES
         await turn()
         assert transport.numbers() == list(range(1, 9))
 
@@ -170,7 +170,7 @@ def test_what_is_delayed_is_lost_when_it_stops() -> None:
     run_on("asyncio", body)
 
 
-def echo(_connection: Connection, message: Payload) -> Payload:
+def echo(_connection: Connection, message: WireMessage) -> WireMessage:
     return message
 
 

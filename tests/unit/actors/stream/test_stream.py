@@ -15,10 +15,10 @@ from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, PLACE, Run, append
 from raylite.actors.core.messages import Append, Appended, InspectLog, Joined
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import Machine
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection, CrashCallback, RequestHandler
-from raylite.actors.stream.handshake import Endpoint, Identity, derive_key
-from raylite.actors.stream.server import RegionDelayFunction, Server, connect, report_crash
+from raylite.actors.stream.handshake import Endpoint, Identity, derive_auth_key
+from raylite.actors.stream.server import RegionDelayFunction, Server, connect, report_crash_to_event_loop
 from raylite.policies import limits
 from raylite.policies.errors import (
     DatabaseNotFound,
@@ -40,16 +40,16 @@ def run(request: pytest.FixtureRequest) -> Run:
     return partial(run_on, request.param)
 
 
-def number(message: Payload) -> int:
+def number(message: WireMessage) -> int:
     assert isinstance(message, Append)
     return message.number
 
 
-def agree(_connection: Connection, message: Payload) -> Payload:
+def agree(_connection: Connection, message: WireMessage) -> WireMessage:
     return Appended("db", number(message), 1, PLACE)
 
 
-def refuse(_connection: Connection, message: Payload) -> Payload:
+def refuse(_connection: Connection, message: WireMessage) -> WireMessage:
     raise NotPrimary("shop", 3)
 
 
@@ -58,7 +58,7 @@ async def pair(
     handler: RequestHandler,
     asked: RequestHandler = refuse,
     *,
-    on_crash: CrashCallback = report_crash,
+    on_crash: CrashCallback = report_crash_to_event_loop,
     distance: RegionDelayFunction | None = None,
 ) -> AsyncGenerator[tuple[Connection, Server]]:
     server = await Server.start(LISTENER, handler, "127.0.0.1", on_crash=on_crash, distance=distance)
@@ -99,11 +99,11 @@ def test_either_side_may_ask_on_one_connection(run: Run) -> None:
 
 def test_requests_arrive_in_order_and_replies_leave_when_they_are_ready(run: Run) -> None:
     async def body() -> None:
-        taken: list[tuple[int, asyncio.Future[Payload | None]]] = []
+        taken: list[tuple[int, asyncio.Future[WireMessage | None]]] = []
         replied: list[object] = []
 
-        def handler(_connection: Connection, message: Payload) -> asyncio.Future[Payload | None]:
-            future: asyncio.Future[Payload | None] = asyncio.get_running_loop().create_future()
+        def handler(_connection: Connection, message: WireMessage) -> asyncio.Future[WireMessage | None]:
+            future: asyncio.Future[WireMessage | None] = asyncio.get_running_loop().create_future()
             taken.append((number(message), future))
             return future
 
@@ -124,7 +124,7 @@ def test_coroutine_handlers_run_side_by_side(run: Run) -> None:
     async def body() -> None:
         both = asyncio.Barrier(2)
 
-        async def handler(_connection: Connection, message: Payload) -> Payload:
+        async def handler(_connection: Connection, message: WireMessage) -> WireMessage:
             await both.wait()
             return message
 
@@ -139,7 +139,7 @@ def test_a_large_message_arrives_whole_between_small_ones(run: Run) -> None:
     async def body() -> None:
         sizes: list[int] = []
 
-        def handler(_connection: Connection, message: Payload) -> Payload:
+        def handler(_connection: Connection, message: WireMessage) -> WireMessage:
             assert isinstance(message, Append)
             sizes.append(sum(map(len, message.chunks)))
             return message
@@ -153,7 +153,7 @@ def test_a_large_message_arrives_whole_between_small_ones(run: Run) -> None:
 
 
 def test_errors_of_the_handler_are_raised_where_it_was_asked(run: Run) -> None:
-    async def later(_connection: Connection, _message: Payload) -> Payload:
+    async def later(_connection: Connection, _message: WireMessage) -> WireMessage:
         raise DatabaseNotFound("shop")
 
     async def body() -> None:
@@ -192,9 +192,9 @@ def test_a_handler_with_nothing_to_say_is_heard_as_none(run: Run) -> None:
 
 def test_a_cancelled_request_is_reported_as_no_reply(run: Run) -> None:
     async def body() -> None:
-        futures: list[asyncio.Future[Payload | None]] = []
+        futures: list[asyncio.Future[WireMessage | None]] = []
 
-        def handler(_connection: Connection, _message: Payload) -> asyncio.Future[Payload | None]:
+        def handler(_connection: Connection, _message: WireMessage) -> asyncio.Future[WireMessage | None]:
             futures.append(asyncio.get_running_loop().create_future())
             futures[-1].cancel()
             return futures[-1]
@@ -208,10 +208,10 @@ def test_a_cancelled_request_is_reported_as_no_reply(run: Run) -> None:
 
 @pytest.mark.parametrize("late", [False, True])
 def test_a_handlers_bug_ends_the_connection_and_is_reported(run: Run, *, late: bool) -> None:
-    async def broken(_connection: Connection, _message: Payload) -> Payload:
+    async def broken(_connection: Connection, _message: WireMessage) -> WireMessage:
         raise ZeroDivisionError
 
-    def handler(connection: Connection, message: Payload) -> Coroutine[None, None, Payload]:
+    def handler(connection: Connection, message: WireMessage) -> Coroutine[None, None, WireMessage]:
         if late:
             return broken(connection, message)
         raise ZeroDivisionError
@@ -285,9 +285,11 @@ def test_what_is_too_large_is_refused_on_either_side(run: Run, monkeypatch: pyte
 
 def test_a_deadline_says_that_the_request_may_have_been_received(run: Run) -> None:
     async def body() -> None:
-        answers: list[asyncio.Future[Payload | None]] = []
+        answers: list[asyncio.Future[WireMessage | None]] = []
 
-        def handler(_connection: Connection, message: Payload) -> asyncio.Future[Payload | None] | Payload:
+        def handler(
+            _connection: Connection, message: WireMessage
+        ) -> asyncio.Future[WireMessage | None] | WireMessage:
             if number(message):
                 return message
             answers.append(asyncio.get_running_loop().create_future())
@@ -307,9 +309,9 @@ def test_a_deadline_says_that_the_request_may_have_been_received(run: Run) -> No
 
 def test_a_cancelled_call_leaves_the_connection_whole(run: Run) -> None:
     async def body() -> None:
-        answers: list[asyncio.Future[Payload | None]] = []
+        answers: list[asyncio.Future[WireMessage | None]] = []
 
-        def handler(_connection: Connection, message: Payload) -> asyncio.Future[Payload | None]:
+        def handler(_connection: Connection, message: WireMessage) -> asyncio.Future[WireMessage | None]:
             answers.append(asyncio.get_running_loop().create_future())
             return answers[-1]
 
@@ -327,7 +329,7 @@ def test_a_cancelled_call_leaves_the_connection_whole(run: Run) -> None:
     run(body)
 
 
-def never(_connection: Connection, _message: Payload) -> asyncio.Future[Payload | None]:
+def never(_connection: Connection, _message: WireMessage) -> asyncio.Future[WireMessage | None]:
     return asyncio.get_running_loop().create_future()
 
 
@@ -354,9 +356,9 @@ def test_an_end_tells_what_left_from_what_did_not(run: Run) -> None:
 
 def test_a_close_still_sends_what_was_posted(run: Run) -> None:
     async def body() -> None:
-        taken: list[Payload] = []
+        taken: list[WireMessage] = []
 
-        def handler(_connection: Connection, message: Payload) -> None:
+        def handler(_connection: Connection, message: WireMessage) -> None:
             taken.append(message)
 
         async with pair(handler) as (connection, _):
@@ -394,7 +396,7 @@ def test_a_connections_end_leaves_its_handlers_running_and_the_servers_end_cance
     async def body() -> None:
         begun, cancelled = asyncio.Event(), asyncio.Event()
 
-        async def handler(_connection: Connection, _message: Payload) -> Payload:
+        async def handler(_connection: Connection, _message: WireMessage) -> WireMessage:
             begun.set()
             try:
                 await asyncio.Event().wait()
@@ -483,7 +485,7 @@ def test_another_name_another_key_and_no_listener_are_told_apart(run: Run) -> No
             here = server.endpoint
             with pytest.raises(Unreachable, match="the address now belongs to follower:1"):
                 await connect(DIALLER, Endpoint(here.host, here.port, "follower:2", here.region), refuse)
-            stranger = Identity("primary:shop", "weur", derive_key(b"token", "other"))
+            stranger = Identity("primary:shop", "weur", derive_auth_key(b"token", "other"))
             with pytest.raises(Unauthorized):
                 await connect(stranger, here, refuse)
             await until(lambda: server.failed_handshake_count == 2)
@@ -551,7 +553,7 @@ def test_more_requests_than_the_bound_are_refused_without_a_byte(
 
     async def body() -> None:
         async with pair(never) as (connection, server):
-            results: list[Payload | Error | None] = []
+            results: list[WireMessage | Error | None] = []
             for index in range(7):
                 connection.send_with_callback(append(index), results.append)
             await until(lambda: len(results) == 2)
@@ -570,7 +572,7 @@ def test_two_connections_at_their_bound_do_not_block_each_other(
     monkeypatch.setattr(limits, "MAX_REQUESTS_PER_CONNECTION", 4)
 
     async def body() -> None:
-        async def nested(connection: Connection, message: Payload) -> Payload | None:
+        async def nested(connection: Connection, message: WireMessage) -> WireMessage | None:
             return message if number(message) else await connection.call(append(1))
 
         async with pair(nested, lambda _, message: message) as (connection, _):

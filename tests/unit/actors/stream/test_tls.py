@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on, until
 
-from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.handshake import TlsContexts, tls_from_environment
 from raylite.actors.stream.server import Server, connect
@@ -42,7 +42,7 @@ def certified(folder: Path, name: str, address: str) -> TlsContexts:
     return found
 
 
-def echo(_connection: Connection, message: Payload) -> Payload:
+def echo(_connection: Connection, message: WireMessage) -> WireMessage:
     return message
 
 

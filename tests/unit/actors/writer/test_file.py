@@ -12,15 +12,15 @@ import apsw
 import pytest
 
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
-from raylite.actors.features.extensions import WRITER_EXTENSIONS
+from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
+from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.query import Mode, Query, Statement
@@ -37,10 +37,12 @@ class Copy:
 
     def __init__(self, path: Path) -> None:
         self.directory = DatabaseDirectory.create_and_lock(path, 0)
-        self.generation = DatabaseFileGeneration.create_from_previous(self.directory, DATABASE)
+        self.generation = DatabaseFileGeneration.take_over_previous_file(self.directory, DATABASE)
         self.made: list[NewlyWrittenChunk] = []
         self.writer = LogEntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
-        self.file = PrimaryFile(self.generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
+        self.file = PrimaryDatabaseFile(
+            self.generation, self.writer, self._take, extensions=WRITE_CONNECTION_EXTENSIONS
+        )
 
     def _take(self, made: Sequence[NewlyWrittenChunk]) -> None:
         self.made += made
@@ -84,14 +86,14 @@ def test_no_page_reaches_the_file_while_an_entry_is_not_committed(copy: Copy) ->
     copy.write()
     size = copy.file.checkpoint(committed)
     assert size > 0
-    assert copy.image == EMPTY_DATABASE
+    assert copy.image == EMPTY_DATABASE_FILE_CONTENT
     assert copy.record() == (initial_bookmark(DATABASE), None)
 
 
 def test_another_entry_of_the_same_sequence_is_no_confirmation(copy: Copy) -> None:
     last = copy.write()
     copy.file.checkpoint(Bookmark(2, last.sequence, last.history, bytes(12)))
-    assert copy.image == EMPTY_DATABASE
+    assert copy.image == EMPTY_DATABASE_FILE_CONTENT
 
 
 def test_once_all_is_committed_the_file_alone_holds_it_and_the_record_says_so(
@@ -140,7 +142,7 @@ def test_a_record_that_cannot_be_written_ends_the_checkpoint_before_it_begins(co
     blocked.mkdir()
     with pytest.raises(OSError, match="Is a directory"):
         copy.file.checkpoint(last)
-    assert copy.image == EMPTY_DATABASE
+    assert copy.image == EMPTY_DATABASE_FILE_CONTENT
     blocked.rmdir()
     assert copy.file.checkpoint(last) == 0
 
@@ -169,7 +171,7 @@ def test_what_a_successor_finds_after_a_checkpoint_is_the_committed_file(copy: C
     copy.file.close()
     copy.directory.unlock()
     again = DatabaseDirectory.create_and_lock(copy.directory.path, 0)
-    generation = DatabaseFileGeneration.create_from_previous(again, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(again, DATABASE)
     assert (
         generation.applied_position,
         generation.replay_target_position,
@@ -189,7 +191,7 @@ def test_a_goal_that_is_beyond_the_log_is_corruption(copy: Copy) -> None:
     copy.generation.set_replay_target_position(beyond)
     with pytest.raises(Corrupt):
         copy.file.checkpoint(last)
-    assert copy.image == EMPTY_DATABASE
+    assert copy.image == EMPTY_DATABASE_FILE_CONTENT
 
 
 def test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file(
@@ -218,7 +220,7 @@ def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
             rows = reader.execute(asked("SELECT max(a) FROM t"), 5.0).results[0].rows
             row, position = (
                 int(str(rows[0][0] or 0)),
-                copy.file.wait_for_position_seen_by_reads(boottime() + 5.0),
+                copy.file.wait_for_max_visible_position(boottime() + 5.0),
             )
             found.append(
                 row

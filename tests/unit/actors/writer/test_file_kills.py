@@ -19,13 +19,13 @@ import pytest
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.features.extensions import WRITER_EXTENSIONS
+from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
-from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
+from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Mode, Query, Statement
 
@@ -100,14 +100,16 @@ class Life:
     def __init__(self, path: Path) -> None:
         self._path = path
         self.left: list[Left] = []
-        self.entries: list[Entry] = [Entry(initial_bookmark(DATABASE), (), EMPTY_DATABASE)]
+        self.entries: list[Entry] = [Entry(initial_bookmark(DATABASE), (), EMPTY_DATABASE_FILE_CONTENT)]
         self.committed = initial_bookmark(DATABASE)
         self._directory = _Directory.create_and_lock(path / "primary", 0)
-        generation = DatabaseFileGeneration.create_from_previous(self._directory, DATABASE)
+        generation = DatabaseFileGeneration.take_over_previous_file(self._directory, DATABASE)
         self._directory.cut = self.cut
         self._open: list[bytes] = []
         self._writer = LogEntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
-        self.file = PrimaryFile(generation, self._writer, self._take, extensions=WRITER_EXTENSIONS)
+        self.file = PrimaryDatabaseFile(
+            generation, self._writer, self._take, extensions=WRITE_CONNECTION_EXTENSIONS
+        )
 
     @property
     def tail(self) -> Bookmark:
@@ -146,7 +148,7 @@ class Life:
 
     def _take(self, made: Sequence[NewlyWrittenChunk]) -> None:
         for one in made:
-            source = one.data_source
+            source = one.encoded_bytes_or_wal_chunk
             self._open.append(source if isinstance(source, bytes) else source.read_and_encode())
             if one.is_last_in_entry:
                 image = applied(self.entries[-1].image, self._open)
@@ -220,14 +222,14 @@ def restore(life: Life, path: Path) -> None:
     life.write("UPDATE t SET a = randomblob(20000)")
     life.confirm()
     path.write_bytes(life.entries[3].image)
-    before, ran = life.file.replace_content(open_immutable_database(path))
+    before, ran = life.file.replace_database_content(open_immutable_database(path))
     assert ran.created_log_entry
     assert before == life.committed
     assert life.file.checkpoint(life.committed) > 0
     life.confirm()
     assert life.file.checkpoint(life.committed) == 0
     path.write_bytes(life.entries[-2].image)
-    life.file.replace_content(open_immutable_database(path))
+    life.file.replace_database_content(open_immutable_database(path))
     life.confirm()
     assert life.file.checkpoint(life.committed) == 0
 
@@ -235,7 +237,7 @@ def restore(life: Life, path: Path) -> None:
 def recovered(left: Left, entries: Sequence[Entry]) -> DatabaseFileGeneration:
     """The next primary's file, at what was confirmed."""
     directory = DatabaseDirectory.create_and_lock(left.path, 0)
-    generation = DatabaseFileGeneration.create_from_previous(directory, DATABASE)
+    generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert (
         max(generation.applied_position, generation.replay_target_position or generation.applied_position)
         <= left.committed
@@ -265,7 +267,10 @@ def check(left: Left, entries: Sequence[Entry]) -> None:
     assert generation.database_path.read_bytes() == expected.image, left.before
     for entry in entries[1:]:
         sequence = entry.position.sequence
-        known = generation.idempotency_keys.find_outcome(sequence.to_bytes(IDEMPOTENCY_KEY_BYTES)) is not None
+        known = (
+            generation.idempotency_keys.find_write_result(sequence.to_bytes(IDEMPOTENCY_KEY_BYTES))
+            is not None
+        )
         written = any(key_of(one) for one in entry.encoded) and sequence <= left.committed.sequence
         assert known <= written, "what is not in the log is not remembered"
         assert (

@@ -9,14 +9,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.core.chunk import EntryKind, decode_header, encoded_write_outcomes
+from raylite.actors.core.chunk import EntryKind, decode_header, encoded_idempotency_records
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk, WalChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.features.extensions import WRITER_EXTENSIONS
+from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
-from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, initial_bookmark
@@ -40,21 +40,23 @@ class Primary:
     def start(self) -> None:
         """A process of the next epoch, at the end of the log."""
         self.directory = DatabaseDirectory.create_and_lock(self.path, 0)
-        generation = DatabaseFileGeneration.create_from_previous(self.directory, DATABASE)
+        generation = DatabaseFileGeneration.take_over_previous_file(self.directory, DATABASE)
         if generation.applied_position != self.tail:
             with DatabaseFileReplay(generation, self.tail) as replay:
                 for one in self.encoded:
                     if decode_header(one)[0].entry_sequence > generation.applied_position.sequence:
                         replay.apply_chunk(one)
         self.writer = LogEntryWriter(self.tail.epoch + 1, self.tail, 0, lambda: 1)
-        self.file = PrimaryFile(generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
+        self.file = PrimaryDatabaseFile(
+            generation, self.writer, self._take, extensions=WRITE_CONNECTION_EXTENSIONS
+        )
 
     def _take(self, made: Sequence[NewlyWrittenChunk]) -> None:
         for one in made:
             self.encoded.append(
-                one.data_source.read_and_encode()
-                if isinstance(one.data_source, WalChunk)
-                else one.data_source
+                one.encoded_bytes_or_wal_chunk.read_and_encode()
+                if isinstance(one.encoded_bytes_or_wal_chunk, WalChunk)
+                else one.encoded_bytes_or_wal_chunk
             )
             self.tail = one.position
 
@@ -220,7 +222,7 @@ def test_large_rows_are_not_kept_but_that_it_took_effect_is(primary: Primary) ->
     again = primary.run(sql, repeated=True)
     assert isinstance(again.execution_result.error, OutcomeNotKept)
     assert primary.count() == 1
-    assert len(encoded_write_outcomes(decode_header(primary.encoded[-1])[0])) < 200
+    assert len(encoded_idempotency_records(decode_header(primary.encoded[-1])[0])) < 200
 
 
 def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary) -> None:
@@ -272,7 +274,7 @@ def test_a_large_transaction_is_one_write_with_one_key(primary: Primary) -> None
     primary.run(f"{numbers} INSERT INTO t SELECT randomblob(9000) FROM n")
     chunks = [decode_header(one)[0] for one in primary.encoded[1:]]
     assert len(chunks) > 2
-    assert [bool(encoded_write_outcomes(one)) for one in chunks] == [False] * (len(chunks) - 1) + [True]
+    assert [bool(encoded_idempotency_records(one)) for one in chunks] == [False] * (len(chunks) - 1) + [True]
 
 
 def test_an_outcome_has_every_kind_of_value_and_error() -> None:
@@ -290,6 +292,6 @@ def test_a_restored_file_begins_with_the_keys_that_it_was_given(primary: Primary
     primary.file.checkpoint(primary.tail)
     shutil.copytree(primary.path, tmp_path / "other")
     other = DatabaseDirectory.create_and_lock(tmp_path / "other", 0)
-    assert other.read_idempotency_keys(primary.tail).find_outcome(KEY) is not None
-    assert other.read_idempotency_keys(initial_bookmark(DATABASE)).find_outcome(KEY) is None
+    assert other.read_idempotency_keys(primary.tail).find_write_result(KEY) is not None
+    assert other.read_idempotency_keys(initial_bookmark(DATABASE)).find_write_result(KEY) is None
     other.unlock()

@@ -18,7 +18,7 @@ from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import AdoptedLog
-from raylite.actors.writer.handoff import ChunkHandoff
+from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, initial_bookmark
 from raylite.policies.errors import OutcomeUnknown, StorageFull
@@ -89,7 +89,7 @@ def test_writes_are_begun_while_a_quorum_of_those_who_answer_has_room() -> None:
         reign.pass_time()
         reign.answer(peer, has_space=False)
         assert reign.leader.voters.has_quorum_with_disk_space(reign.now) == (count < 3)
-        assert reign.leader.voters.can_quorum_append(reign.now)
+        assert reign.leader.voters.has_quorum_accepting_appends(reign.now)
         assert reign.leader.voters.has_responsive_quorum(reign.now)
     assert reign.leader.voters.followers_low_on_space == ["follower:0", "follower:1", "follower:2"]
     reign.pass_time()
@@ -107,7 +107,7 @@ def test_a_follower_with_little_room_is_still_sent_what_is_under_way() -> None:
 
 def test_a_full_follower_gets_heartbeats_alone_until_it_has_room_and_then_all_that_it_missed() -> None:
     reign = Reign()
-    held = reign.leader.chunk_window.position_before(reign.leader.chunk_window.end_ordinal)
+    held = reign.leader.chunk_window.position_before_chunk(reign.leader.chunk_window.end_ordinal)
     reign.write()
     reign.fill(PEERS[0])
     reign.mismatch(PEERS[0], held)
@@ -130,9 +130,9 @@ def test_a_large_entry_waits_for_followers_only_while_they_are_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It is confirmed with its last piece alone; its thread waited for that with every piece behind the bound."""
-    monkeypatch.setattr(limits, "MAX_UNCOMMITTED_CHUNKS", 2)
+    monkeypatch.setattr(limits, "MAX_UNCOMMITTED_LOG_CHUNKS", 2)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 1000.0)
-    reign, handoff = Reign(), ChunkHandoff(lambda made: None)
+    reign, handoff = Reign(), LogChunkHandoffQueue(lambda made: None)
     *chunks, last = reign.writer.create_write_entry(
         4096, 2048, [(page, page) for page in range(1, 2049)], lambda _: bytes(4096)
     )
@@ -154,10 +154,10 @@ def test_a_large_entry_waits_for_followers_only_while_they_are_behind(
 def test_the_thread_goes_on_once_followers_have_caught_up_within_an_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_UNCOMMITTED_CHUNKS", 2)
+    monkeypatch.setattr(limits, "MAX_UNCOMMITTED_LOG_CHUNKS", 2)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 1000.0)
     reign = Reign()
-    handoff = ChunkHandoff(lambda made: handoff.update_backpressure(reign.leader))
+    handoff = LogChunkHandoffQueue(lambda made: handoff.update_backpressure(reign.leader))
     pages = [(page, page) for page in range(1, 2049)]
     for made in [*reign.writer.create_write_entry(4096, 2048, pages, lambda _: bytes(4096))][:4]:
         reign.propose(made)
@@ -177,7 +177,7 @@ def test_a_refusal_is_no_acknowledgement() -> None:
     reign.answer(PEERS[3])
     reign.answer(PEERS[4])
     assert reign.leader.commit_position == before
-    assert not reign.leader.voters.can_quorum_append(reign.now)
+    assert not reign.leader.voters.has_quorum_accepting_appends(reign.now)
 
 
 def test_a_primary_without_room_refuses_writes_at_once_and_reads_only_behind_what_cannot_be_committed() -> (
@@ -228,7 +228,7 @@ def test_a_response_waits_no_longer_than_its_caller() -> None:
     reign = Reign()
     queries = QueryGate("shop", reign.leader, LogHistory(ORIGIN))
     reign.write()
-    mark = reign.leader.chunk_window.position_before(reign.leader.chunk_window.end_ordinal)
+    mark = reign.leader.chunk_window.position_before_chunk(reign.leader.chunk_window.end_ordinal)
     assert not queries.on_query_finished(
         ResponseAwaitingCommit("token", mark, True, reign.now + 1, reign.now), reign.now
     )

@@ -14,7 +14,7 @@ from tests.unit.replica_world import EXAMPLES, Primary
 
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies.errors import Corrupt
 
@@ -31,14 +31,14 @@ class Image:
 
     def __init__(self, primary: Primary) -> None:
         self._primary, self._taken = primary, 0
-        self.pages = {1: EMPTY_DATABASE}
+        self.pages = {1: EMPTY_DATABASE_FILE_CONTENT}
         self.size = 1
 
     def bytes(self) -> bytes:
         for commit in self._primary.commits[self._taken :]:
             entry = self._primary.entries[self._taken]
-            assert [page for page, _ in commit.page_frames] == sorted(
-                {page for page, _ in commit.page_frames}
+            assert [page for page, _ in commit.page_and_frame_numbers] == sorted(
+                {page for page, _ in commit.page_and_frame_numbers}
             )
             for number, content in pages_of(entry.encoded):
                 self.pages[number] = content
@@ -59,7 +59,7 @@ def test_a_commit_has_each_page_once_in_ascending_order(primary: Primary) -> Non
     primary.run("CREATE TABLE t (x)")
     primary.run("INSERT INTO t VALUES (randomblob(100000))")
     commit = primary.commits[-1]
-    numbers = [page for page, _ in commit.page_frames]
+    numbers = [page for page, _ in commit.page_and_frame_numbers]
     assert numbers == sorted(set(numbers))
     assert commit.page_size == PAGE_SIZE
     assert commit.database_page_count == numbers[-1]
@@ -68,13 +68,15 @@ def test_a_commit_has_each_page_once_in_ascending_order(primary: Primary) -> Non
 def test_the_wal_is_read_from_its_start_after_sqlite_restarted_it(primary: Primary) -> None:
     primary.run("CREATE TABLE t (x)")
     first = primary.reader.wal_salts
-    frames_before = primary.commits[-1].page_frames[-1][1]
+    frames_before = primary.commits[-1].page_and_frame_numbers[-1][1]
     primary.checkpoint()
     assert primary.reader.used_wal_bytes == 0
     primary.run("INSERT INTO t VALUES (randomblob(40000))")
     assert primary.reader.wal_salts != first
-    assert len(primary.commits[-1].page_frames) > frames_before, "a larger count than before the restart"
-    assert min(frame for _, frame in primary.commits[-1].page_frames) == 1
+    assert len(primary.commits[-1].page_and_frame_numbers) > frames_before, (
+        "a larger count than before the restart"
+    )
+    assert min(frame for _, frame in primary.commits[-1].page_and_frame_numbers) == 1
     primary.checkpoint()
     assert Image(primary).bytes() == primary.path.read_bytes()
 
@@ -132,7 +134,7 @@ def test_pages_that_were_spilled_and_then_cut_off_are_not_taken(tmp_path: Path) 
     commit = primary.commits[-1]
     assert primary.reader.used_wal_bytes - before > 200_000, "the pages were spilled"
     assert commit.database_page_count < 10
-    assert commit.page_frames[-1][0] <= commit.database_page_count
+    assert commit.page_and_frame_numbers[-1][0] <= commit.database_page_count
     primary.checkpoint()
     assert Image(primary).bytes() == primary.path.read_bytes()
     primary.close()
@@ -144,14 +146,14 @@ def test_a_page_is_read_again_while_the_generation_lasts(primary: Primary) -> No
     commit, entry = primary.commits[-1], primary.entries[-1]
     primary.run("INSERT INTO t VALUES (1)")
     assert primary.reader.wal_salts == commit.wal_salts
-    again = [(page, primary.reader.read_page(frame)) for page, frame in commit.page_frames]
+    again = [(page, primary.reader.read_page(frame)) for page, frame in commit.page_and_frame_numbers]
     assert again == pages_of(entry.encoded)
 
 
 def test_a_count_at_which_no_commit_ends_is_refused(primary: Primary) -> None:
     primary.run("CREATE TABLE t (x)")
     primary.run("INSERT INTO t VALUES (randomblob(40000))")
-    last = primary.commits[-1].page_frames[-1][1]
+    last = primary.commits[-1].page_and_frame_numbers[-1][1]
     for frames in (last - 1, last, last + 1):
         reader = WalReader(primary.path.with_name("primary.db-wal"))
         with pytest.raises(Corrupt):

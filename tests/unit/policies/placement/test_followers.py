@@ -13,15 +13,15 @@ from hypothesis import strategies as st
 from raylite.policies.errors import InvalidName
 from raylite.policies.limits import FOLLOWER_NODES
 from raylite.policies.placement.followers import (
+    assign_follower_actors_to_nodes,
     choose_followers,
     choose_primary_region,
     followers_sharing_nodes,
-    node_of,
-    place_followers,
-    region_of,
-    tolerated_domain_losses,
+    node_failure_domain,
+    region_failure_domain,
+    tolerated_failure_domain_losses,
     tolerated_node_losses,
-    zone_of,
+    zone_failure_domain,
 )
 from raylite.policies.quorum import majority
 from raylite.policies.regions import Regions
@@ -44,7 +44,11 @@ _SITES = st.lists(_NODES, max_size=9).map(lambda nodes: _sites(*("/".join(node) 
 
 
 def _spread(sites: Sequence[FollowerLocation]) -> tuple[int, int, int]:
-    return len(set(map(node_of, sites))), len(set(map(zone_of, sites))), len(set(map(region_of, sites)))
+    return (
+        len(set(map(node_failure_domain, sites))),
+        len(set(map(zone_failure_domain, sites))),
+        len(set(map(region_failure_domain, sites))),
+    )
 
 
 def _chosen(
@@ -179,7 +183,7 @@ def test_once_they_have_moved_no_choice_of_the_same_followers_is_better_and_none
         others = [one for one in sites if one not in members and one.follower not in moved]
         (chosen,) = choose_followers("db", others, "enam", _PLAIN, 1, stay)
         members = [*stay, next(one for one in sites if one.follower == chosen)]
-    assert len(set(map(node_of, members))) == len(set(map(node_of, _chosen(sites))))
+    assert len(set(map(node_failure_domain, members))) == len(set(map(node_failure_domain, _chosen(sites))))
     assert followers_sharing_nodes("db", sites, [one.follower for one in members], "enam", _PLAIN) == ()
 
 
@@ -206,16 +210,19 @@ def test_how_many_nodes_may_be_lost_is_told_honestly(nodes: str, tolerated: int)
 
 def test_zones_and_regions_are_counted_the_same_way() -> None:
     sites = _sites("enam/a/1", "enam/b/1", "weur/a/1", "weur/b/1", "apac/a/1")
-    assert [tolerated_domain_losses(sites, domain) for domain in (node_of, zone_of, region_of)] == [2, 2, 1]
+    assert [
+        tolerated_failure_domain_losses(sites, domain)
+        for domain in (node_failure_domain, zone_failure_domain, region_failure_domain)
+    ] == [2, 2, 1]
 
 
 def test_zones_of_the_same_name_in_two_regions_are_two() -> None:
-    assert zone_of(FollowerLocation("f", "n", "enam", "a")) != zone_of(
+    assert zone_failure_domain(FollowerLocation("f", "n", "enam", "a")) != zone_failure_domain(
         FollowerLocation("f", "n", "weur", "a")
     )
 
 
-@given(_SITES, st.sampled_from([node_of, zone_of, region_of]))
+@given(_SITES, st.sampled_from([node_failure_domain, zone_failure_domain, region_failure_domain]))
 def test_as_many_domains_may_be_lost_as_leave_a_quorum_whichever_they_are(
     sites: list[FollowerLocation], domain: Callable[[FollowerLocation], tuple[str, ...]]
 ) -> None:
@@ -226,7 +233,7 @@ def test_as_many_domains_may_be_lost_as_leave_a_quorum_whichever_they_are(
         return all(rest >= majority(len(sites)) for rest in rests)
 
     honest = max((count for count in range(len(domains) + 1) if survives(count)), default=0)
-    assert tolerated_domain_losses(sites, domain) == honest
+    assert tolerated_failure_domain_losses(sites, domain) == honest
 
 
 # Follower actors
@@ -239,17 +246,17 @@ def test_a_lost_follower_counts_against_what_may_still_be_lost() -> None:
 
 def test_new_followers_go_to_nodes_zones_and_regions_that_have_fewest() -> None:
     nodes = [Node("1", "enam", "a"), Node("2", "enam", "a"), Node("3", "enam", "b"), Node("4", "weur", "a")]
-    sites = place_followers(nodes, {}, 0, 0)
+    sites = assign_follower_actors_to_nodes(nodes, {}, 0, 0)
     assert sorted(site.node for site in sites) == ["1", "2", "3", "4"]
-    assert {zone_of(site) for site in sites[:3]} == {("enam", "a"), ("enam", "b"), ("weur", "a")}
+    assert {zone_failure_domain(site) for site in sites[:3]} == {("enam", "a"), ("enam", "b"), ("weur", "a")}
 
 
 def test_a_large_cluster_has_followers_on_some_nodes_only() -> None:
     nodes = [Node(str(number), f"region-{number % 7}") for number in range(3 * FOLLOWER_NODES)]
-    sites = place_followers(nodes, {}, 0)
+    sites = assign_follower_actors_to_nodes(nodes, {}, 0)
     assert len({site.node for site in sites}) == len(sites) == FOLLOWER_NODES
     assert len({site.region for site in sites}) == 7
 
 
 def test_without_nodes_there_are_no_followers() -> None:
-    assert place_followers([], {}, 0) == ()
+    assert assign_follower_actors_to_nodes([], {}, 0) == ()

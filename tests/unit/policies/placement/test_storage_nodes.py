@@ -7,20 +7,30 @@ from collections import Counter
 import pytest
 
 from raylite.policies.limits import FOLLOWER_NODES
-from raylite.policies.placement.followers import choose_followers, followers_sharing_nodes, place_followers
-from raylite.policies.placement.hosts import HostLoad, choose_node_for_host
+from raylite.policies.placement.followers import (
+    assign_follower_actors_to_nodes,
+    choose_followers,
+    followers_sharing_nodes,
+)
+from raylite.policies.placement.hosts import HostLoad, choose_node_for_host_actor
 from raylite.policies.placement.node_report import describe_nodes
 from raylite.policies.placement.storage_nodes import (
-    ALL_USEFUL_NODES,
+    MAX_FOLLOWER_SPREAD_REQUEST,
     ExtraFollowerNodeRequest,
+    node_preference_tiers,
+    nodes_eligible_for_followers,
     nodes_for_new_followers,
-    nodes_for_starting_actors,
-    ranked_node_groups,
+    nodes_for_non_follower_actors,
     updated_storage_node_goal,
-    usable_nodes,
 )
 from raylite.policies.regions import Regions
-from raylite.policies.system import NO_REGION, FollowerLocation, Node, NodeSuitability, StorageNodeGoal
+from raylite.policies.system import (
+    REGION_OF_UNLABELLED_NODES,
+    FollowerLocation,
+    Node,
+    NodeSuitability,
+    StorageNodeGoal,
+)
 from raylite.router.cli.status.node_lines import format_node_report
 
 
@@ -53,7 +63,7 @@ EXCLUDED, DRAINING = node("excluded", storage_label=False), node("draining", dra
     ],
 )
 def test_usable_nodes_are_the_labelled_ones_or_the_best_kind(nodes, usable):
-    assert ids(usable_nodes(nodes)) == usable
+    assert ids(nodes_eligible_for_followers(nodes)) == usable
 
 
 def test_every_labelled_node_is_taken_up_to_the_limit():
@@ -62,26 +72,32 @@ def test_every_labelled_node_is_taken_up_to_the_limit():
 
 
 def test_head_is_left_out_only_if_that_costs_nothing():
-    assert "head" not in ids(nodes_for_new_followers([HEAD, *workers(5)], (), growth=ALL_USEFUL_NODES))
-    taken = nodes_for_new_followers([*workers(5, autoscaled=True), HEAD], (), growth=ALL_USEFUL_NODES)
+    assert "head" not in ids(
+        nodes_for_new_followers([HEAD, *workers(5)], (), growth=MAX_FOLLOWER_SPREAD_REQUEST)
+    )
+    taken = nodes_for_new_followers(
+        [*workers(5, autoscaled=True), HEAD], (), growth=MAX_FOLLOWER_SPREAD_REQUEST
+    )
     assert ids(taken) == ["head", "w0", "w1", "w2", "w3"]
 
 
 @pytest.mark.parametrize(("count", "on_head"), [(1, 2), (2, 1), (3, 1)])
 def test_head_has_a_minority_of_the_followers(count, on_head):
-    sites = place_followers([HEAD, *workers(count)], {}, 0)
+    sites = assign_follower_actors_to_nodes([HEAD, *workers(count)], {}, 0)
     assert Counter(site.node for site in sites)["head"] == on_head
 
 
 def test_five_nodes_are_spread_over_zones_and_every_region_gets_one():
     zoned = [node(f"{zone}{number}", zone=zone) for zone in "abc" for number in range(4)]
-    assert Counter(one.zone for one in nodes_for_new_followers(zoned, (), growth=ALL_USEFUL_NODES)) == {
+    assert Counter(
+        one.zone for one in nodes_for_new_followers(zoned, (), growth=MAX_FOLLOWER_SPREAD_REQUEST)
+    ) == {
         "a": 2,
         "b": 2,
         "c": 1,
     }
     spread = [node(f"{region}{number}", region) for region in "abcdefg" for number in range(2)]
-    taken = nodes_for_new_followers(spread, (), growth=ALL_USEFUL_NODES)
+    taken = nodes_for_new_followers(spread, (), growth=MAX_FOLLOWER_SPREAD_REQUEST)
     assert [one.region for one in taken] == list("abcdefg")
     assert updated_storage_node_goal(spread, ids(taken)).count == 7
 
@@ -90,13 +106,13 @@ def test_five_nodes_are_spread_over_zones_and_every_region_gets_one():
     ("newcomer", "growth", "is_taken"),
     [
         (node("new"), ExtraFollowerNodeRequest(), False),
-        (node("new", NO_REGION), ExtraFollowerNodeRequest(), False),
+        (node("new", REGION_OF_UNLABELLED_NODES), ExtraFollowerNodeRequest(), False),
         (node("new", "weur"), ExtraFollowerNodeRequest(), True),
         (node("new", "weur", autoscaled=True), ExtraFollowerNodeRequest(), False),
         (node("new", "weur", autoscaled=True), ExtraFollowerNodeRequest(wanted_regions=("weur",)), True),
         (node("new", "weur", spot=True), ExtraFollowerNodeRequest(wanted_regions=("weur",)), False),
-        (node("new", autoscaled=True), ALL_USEFUL_NODES, True),
-        (node("new", gpu=True), ALL_USEFUL_NODES, False),
+        (node("new", autoscaled=True), MAX_FOLLOWER_SPREAD_REQUEST, True),
+        (node("new", gpu=True), MAX_FOLLOWER_SPREAD_REQUEST, False),
         (node("new", gpu=True, storage_label=True), ExtraFollowerNodeRequest(), True),
     ],
 )
@@ -118,17 +134,17 @@ def test_failing_followers_cannot_take_the_whole_cluster():
 
 def test_actors_start_on_the_best_held_nodes_of_each_region():
     nodes = [HEAD, SPOT, EXCLUDED, DRAINING, node("far", "weur", spot=True), node("unheld")]
-    assert ids(nodes_for_starting_actors(nodes, ids(nodes[:-1]))) == ["head", "far"]
-    assert ids(nodes_for_starting_actors(nodes, {"draining"})) == ["unheld"]
-    assert ids(nodes_for_starting_actors([DRAINING, EXCLUDED], {"draining"})) == ["draining"]
-    assert nodes_for_starting_actors([HEAD], {"dead"}, labelled=True) == []
+    assert ids(nodes_for_non_follower_actors(nodes, ids(nodes[:-1]))) == ["head", "far"]
+    assert ids(nodes_for_non_follower_actors(nodes, {"draining"})) == ["unheld"]
+    assert ids(nodes_for_non_follower_actors([DRAINING, EXCLUDED], {"draining"})) == ["draining"]
+    assert nodes_for_non_follower_actors([HEAD], {"dead"}, labelled=True) == []
 
 
 def test_choices_prefer_the_region_then_another_node_then_a_worker():
     serving = [HEAD, node("a"), node("far", "weur")]
 
     def choices(*arguments, **options):
-        return [ids(group) for group in ranked_node_groups(serving, *arguments, **options)]
+        return [ids(group) for group in node_preference_tiers(serving, *arguments, **options)]
 
     everything = ids(serving)
     assert choices("enam") == [["head", "a"], everything]
@@ -140,7 +156,11 @@ def test_choices_prefer_the_region_then_another_node_then_a_worker():
 
 def test_head_gets_a_host_when_the_workers_have_their_share():
     hosts = [HostLoad(f"host:{number}", "b", 0, 1) for number in range(2)]
-    assert [choose_node_for_host(hosts[:count], ["a", "b"], 2, "a") for count in range(3)] == ["b", "b", "a"]
+    assert [choose_node_for_host_actor(hosts[:count], ["a", "b"], 2, "a") for count in range(3)] == [
+        "b",
+        "b",
+        "a",
+    ]
 
 
 def test_followers_on_spot_nodes_become_members_last():

@@ -10,12 +10,12 @@ from tests.unit.virtual_loop import VirtualLoop
 
 from raylite.actors.cluster import final_upload, gateways, nodes, ray_calls, system
 from raylite.actors.cluster.final_upload import UploadOutcome
-from raylite.actors.host.uploads import MAX_CONCURRENT_FLUSHES
+from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
 from raylite.actors.ports.listing import DATABASES_PER_LISTING_PAGE, fetch_database_page
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
 from raylite.policies.hosting import GuestMissing
-from raylite.policies.patterns import matches_pattern, substring_pattern
+from raylite.policies.patterns import glob_for_names_containing, name_matches_glob
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, QueryInFlight, SystemOverview
 from raylite.router.cli.lifecycle import backup
@@ -53,7 +53,7 @@ class Cluster:
         found = [
             one
             for one in self.entries
-            if matches_pattern(one.name, pattern) and not (awake and one.is_hibernating)
+            if name_matches_glob(one.name, pattern) and not (awake and one.is_hibernating)
         ]
         entries = [one for one in found if one.name > after][offset : offset + limit]
         self.fetched += entries
@@ -136,7 +136,7 @@ def test_page_larger_than_one_call_skips_its_offset_once(cluster):
     ("text", "expected"), [("", True), ("-0", True), ("*", False), ("[t]", False), ("\0", False)]
 )
 def test_search_text_has_no_wildcards(text, expected):
-    assert matches_pattern("t-0001", substring_pattern(text)) is expected
+    assert name_matches_glob("t-0001", glob_for_names_containing(text)) is expected
 
 
 def test_status_calls_hosts_and_no_guest(cluster):
@@ -159,7 +159,7 @@ def test_final_upload_is_bounded_and_skips_hibernating_databases(cluster):
     )
     assert report.outcome is UploadOutcome.COMPLETE
     assert cluster.uploaded == {"registry", *HOSTS, *(f"primary:t-{one:04}" for one in range(AWAKE))}
-    assert cluster.peak == MAX_CONCURRENT_FLUSHES
+    assert cluster.peak == MAX_CONCURRENT_PRIMARY_UPLOADS
     assert not any(one.is_hibernating for one in cluster.fetched)
 
 

@@ -42,7 +42,7 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.query import NEEDS_WRITER, Answer, Mode, Query, Rows, Statement, Value
+from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Answer, Mode, Query, Rows, Statement, Value
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.statements import AsyncStatement
 from raylite.router.execution.conversion import Bindable
@@ -481,7 +481,7 @@ def test_session_resolves_a_read_that_became_an_in_doubt_write() -> None:
     async def scenario() -> None:
         world = World()
         session = world.database().with_session()
-        world.on(NEAR, NEEDS_WRITER)
+        world.on(NEAR, RESEND_AS_WRITE_RESPONSE)
         world.on(PRIMARY, HANG)
         with pytest.raises(OutcomeUnknown):
             await session.prepare(READ).all()

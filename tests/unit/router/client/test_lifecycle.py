@@ -46,7 +46,7 @@ def ray(monkeypatch, tmp_path):
     fake = FakeRay()
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "default"))
-    monkeypatch.setattr(process, "ray_connected_pid", 0)
+    monkeypatch.setattr(process, "pid_that_connected_to_ray", 0)
     monkeypatch.setattr(nodes, "is_connected", lambda: bool(fake.name))
     monkeypatch.setattr(nodes, "cluster_name", lambda: fake.name)
     monkeypatch.setattr(nodes, "address", lambda: HEAD)
@@ -80,7 +80,7 @@ def test_init_keeps_its_options_after_ray_shutdown(ray, tmp_path):
 def test_failed_reconnection_keeps_the_options_until_shutdown(ray, tmp_path, monkeypatch):
     raylite.init(HEAD, data_dir=tmp_path)
     ray.shutdown()
-    monkeypatch.setattr(backends.ray_backend(), "_start_embedded_node", lambda: ray.connect("embedded", {}))
+    monkeypatch.setattr(backends.ray_backend(), "_start_local_ray_node", lambda: ray.connect("embedded", {}))
     with monkeypatch.context() as outage:
         outage.setattr(nodes, "connect", Mock(side_effect=ConnectionError))
         with pytest.raises(raylite.Unreachable):
@@ -132,10 +132,10 @@ def test_ray_client_is_refused_by_name(ray, tmp_path, monkeypatch):
 def test_unpickled_handle_joins_from_a_task_and_starts_nothing(ray, tmp_path):
     reference = SystemReference("system", str(tmp_path), DEFAULT_CONFIG, "local")
     with pytest.raises(raylite.Unreachable, match="raylite is not running"):
-        asyncio.run(handle_router.runtime_for_system(reference))
+        asyncio.run(handle_router.client_runtime_for_system(reference))
     assert not ray.addresses
     ray.name = "session"  # a worker is connected from its start
-    assert asyncio.run(handle_router.runtime_for_system(reference)).settings is ray.settings
+    assert asyncio.run(handle_router.client_runtime_for_system(reference)).settings is ray.settings
     assert not ray.addresses
 
 

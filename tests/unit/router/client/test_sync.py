@@ -25,7 +25,7 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.query import NEEDS_WRITER, Mode, Query, Statement
+from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Mode, Query, Statement
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 from raylite.router.client import sync
@@ -293,7 +293,7 @@ def test_shutdown_reports_an_unknown_outcome_only_for_a_write(
     world: World, sql: str, needs_writer: bool, expected: type[Exception], in_batch: bool
 ) -> None:
     db = database(world)
-    world.on(PRIMARY, *[NEEDS_WRITER] * needs_writer, HANG)
+    world.on(PRIMARY, *[RESEND_AS_WRITE_RESPONSE] * needs_writer, HANG)
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(lambda: db.batch([db.prepare(sql)]) if in_batch else db.prepare(sql).all())
         wait_until(lambda: len(world.asked) > needs_writer)

@@ -6,7 +6,7 @@ import pytest
 
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies.errors import DatabaseExists, OutcomeUnknown, Unreachable
-from raylite.router.http.envelope import OUTCOME_UNKNOWN_STATUS, error_response
+from raylite.router.http.envelope import OUTCOME_UNKNOWN_HTTP_STATUS, error_response
 
 
 def test_a_change_without_an_answer_is_none_that_clients_repeat() -> None:
@@ -17,7 +17,7 @@ def test_a_change_without_an_answer_is_none_that_clients_repeat() -> None:
         outcome_unknown_if_unreachable("shop"),
     ):
         raise Unreachable("registry", "no answer within 10 s")
-    assert error_response(unknown.value).status_code == OUTCOME_UNKNOWN_STATUS
+    assert error_response(unknown.value).status_code == OUTCOME_UNKNOWN_HTTP_STATUS
 
 
 def test_what_the_registry_refuses_stays_what_it_is() -> None:

@@ -48,7 +48,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import (
     IDEMPOTENCY_KEY_BYTES,
-    NEEDS_WRITER,
+    RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
     Mode,
@@ -613,7 +613,7 @@ def test_shutdown_leaves_only_a_write_in_doubt(sql: str, expected: type[Error]) 
 
 def test_read_that_needs_the_writer_is_resent_as_a_write_with_the_remaining_time() -> None:
     world = World()
-    world.on(NEAR, After(2.0, NEEDS_WRITER))
+    world.on(NEAR, After(2.0, RESEND_AS_WRITE_RESPONSE))
     world.on(PRIMARY, LOST)
     assert ask(world, query(READ, seconds=10.0)).attempts == 3
     assert world.actors == [NEAR, PRIMARY, PRIMARY]
@@ -626,7 +626,7 @@ def test_read_that_needs_the_writer_is_resent_as_a_write_with_the_remaining_time
 @pytest.mark.parametrize("flag", [{"only_reads": True}, {"at": mark(1)}])
 def test_query_that_may_not_write_never_gets_a_key(flag: dict[str, object]) -> None:
     world = World()
-    world.on(NEAR, NEEDS_WRITER)
+    world.on(NEAR, RESEND_AS_WRITE_RESPONSE)
     world.on(PRIMARY, HANG)
     assert type(fail(world, msgspec.structs.replace(query(WRITE), **flag))) is Unreachable
     assert [(actor, one.key) for actor, one, _ in world.asked] == [(NEAR, b""), (PRIMARY, b"")]
@@ -636,7 +636,7 @@ def test_query_that_may_not_write_never_gets_a_key(flag: dict[str, object]) -> N
 def test_read_whose_caller_gave_up_is_not_resent_as_a_write(revoked: bool) -> None:
     async def scenario() -> None:
         world, permit = World(), WritePermit()
-        world.on(NEAR, After(0.5, NEEDS_WRITER))
+        world.on(NEAR, After(0.5, RESEND_AS_WRITE_RESPONSE))
         request = world.router().start_query(query(READ), permit)
         if revoked:
             assert permit.revoke()

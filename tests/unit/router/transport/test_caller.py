@@ -20,7 +20,7 @@ from raylite.router.client.runtime import Runtime
 from raylite.router.query.ports import Route
 from raylite.router.transport import connections, latency, local_replicas
 from raylite.router.transport.latency import PING_INTERVAL_BACKOFF, ping_until_closed
-from raylite.router.transport.local_replicas import LocalReplicas
+from raylite.router.transport.local_replicas import LocalReplicaReaders
 
 SILENT = NoReply("replica:shop:enam", "no answer")
 
@@ -58,7 +58,8 @@ def test_the_shortest_of_late_counts_and_not_the_one_that_was_measured_first() -
 
 def test_a_bad_first_measurement_is_made_good_well_before_the_next_silence() -> None:
     pauses = [
-        PING_INTERVAL_BACKOFF.delay_seconds(taken, jitter=1.0) for taken in range(limits.ROUND_TRIP_SAMPLES)
+        PING_INTERVAL_BACKOFF.delay_seconds(taken, jitter=1.0)
+        for taken in range(limits.ROUND_TRIP_SAMPLES_PER_PEER)
     ]
     assert sum(pauses[:3]) < limits.PEER_UNRESPONSIVE_SECONDS / 2
     assert max(pauses) <= limits.PEER_UNRESPONSIVE_SECONDS
@@ -126,10 +127,10 @@ def test_a_copy_on_this_node_is_of_one_database_and_not_of_whichever_has_its_nam
         def __init__(self, database_id: str) -> None:
             self.database_id = database_id
 
-    def find(_self: LocalReplicas, database_id: str, _actor: str) -> Living:
+    def find(_self: LocalReplicaReaders, database_id: str, _actor: str) -> Living:
         return Living(database_id)
 
-    monkeypatch.setattr(LocalReplicas, "_open_replica_if_local", find)
+    monkeypatch.setattr(LocalReplicaReaders, "_open_replica_if_local", find)
 
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions()))
@@ -152,7 +153,7 @@ def test_in_process_reads_sometimes_go_to_the_replica_so_that_it_does_not_hibern
     def find(*_: object) -> Living:
         return Living()
 
-    monkeypatch.setattr(LocalReplicas, "_open_replica_if_local", find)
+    monkeypatch.setattr(LocalReplicaReaders, "_open_replica_if_local", find)
     now = [100.0]
     monkeypatch.setattr(local_replicas, "boottime", lambda: now[0])
 

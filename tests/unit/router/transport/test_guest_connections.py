@@ -18,7 +18,7 @@ from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.service import service as services
 from raylite.actors.service.service import ActorService
 from raylite.actors.stream import socket_pool
-from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
+from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 from raylite.actors.stream.connection import Connection, DeferredReply, RequestHandler
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
@@ -40,7 +40,7 @@ class Echo(ActorService):
     def __init__(self, name: str, world: World, host: Echo | None = None) -> None:
         super().__init__(name, "enam", SETTINGS, world, host=host)
         self.guests: dict[str, ActorService] = {}
-        self.handled: list[Payload] = []
+        self.handled: list[WireMessage] = []
         self.respond: RequestHandler = lambda connection, payload: payload
         world.services[name] = self
         world.started.append(self)
@@ -48,12 +48,12 @@ class Echo(ActorService):
             host.guests[name] = self
 
     def handle_request(
-        self, connection: Connection | None, payload: Payload
-    ) -> Payload | Awaitable[Payload | None] | None:
+        self, connection: Connection | None, payload: WireMessage
+    ) -> WireMessage | Awaitable[WireMessage | None] | None:
         self.handled.append(payload)
         return self.respond(cast("Connection", connection), payload)
 
-    def find_guest(self, actor: str) -> ActorService | None:
+    def find_hosted_actor(self, actor: str) -> ActorService | None:
         return self.guests.get(actor)
 
 
@@ -65,7 +65,7 @@ class World(LocalSurroundings):
         self.lookups: list[str] = []
         self.started: list[ActorService] = []
         hosts = PeerActorClient(cast("Any", None))
-        self.host_of, self.remember_host = hosts.host_of, hosts.remember_host
+        self.host_of, self.cache_host_of_actor = hosts.host_of, hosts.cache_host_of_actor
         self.round_trips = RoundTripSamples(lambda: None)
         self.client = ConnectionPool(SETTINGS, "enam", cast("Any", self), self.round_trips)
         self.first_host = Echo(HOST, self)
@@ -75,7 +75,7 @@ class World(LocalSurroundings):
         return await super().endpoint(actor)
 
     def guest(self, name: str) -> Echo:
-        self.remember_host(name, HOST)
+        self.cache_host_of_actor(name, HOST)
         return Echo(name, self, self.first_host)
 
 
@@ -173,9 +173,9 @@ def test_fence_within_a_handler_stops_all_further_requests_and_results(hosted: b
             dialled = await fenced.dial(FOLLOWER, fenced.handle_request)
             await dialled.call(append(0))
             connection = await world.client.get_or_dial("primary:a")
-            late: DeferredReply[Payload] = DeferredReply()
+            late: DeferredReply[WireMessage] = DeferredReply()
 
-            def respond(connection: Connection, payload: Payload) -> Awaitable[Payload]:
+            def respond(connection: Connection, payload: WireMessage) -> Awaitable[WireMessage]:
                 if payload == append(1):
                     return late
                 fenced.fence()
@@ -187,7 +187,7 @@ def test_fence_within_a_handler_stops_all_further_requests_and_results(hosted: b
                 *(connection.call(append(n)) for n in (1, 2, 3)), return_exceptions=True
             )
             assert [type(one) for one in replies] == [NoReply, NotPrimary, Unreachable]
-            failure = decode_payload(await fenced.ask(encode_payload(append(4))))
+            failure = decode_wire_message(await fenced.ask(encode_wire_message(append(4))))
             assert isinstance(failure, Failure)
             assert isinstance(error_from_failure(failure), Unreachable)
             (accepted,) = (await follower._server).connections
@@ -220,7 +220,7 @@ def test_stop_works_at_once_twice_and_within_a_handler(
             assert ('"database":"early"' in caplog.text) == hosted
             stopped = asyncio.Event()
 
-            async def respond(connection: Connection, payload: Payload) -> None:
+            async def respond(connection: Connection, payload: WireMessage) -> None:
                 if payload == append(1):
                     await asyncio.Event().wait()
                 await busy.stop()
@@ -259,7 +259,7 @@ def test_client_uses_one_socket_and_one_lookup_for_all_guests_of_a_host() -> Non
             assert world.lookups == [HOST]
             assert len((await world.first_host._server).multiplexed_sockets) == 1
             assert len(asyncio.all_tasks()) <= tasks
-            await until(lambda: [*world.round_trips.shortest_ms()] == [HOST])
+            await until(lambda: [*world.round_trips.shortest_ms_by_actor()] == [HOST])
             assert world.client.send_read_blocking(names[0], query(), 1.0) is None
             assert world.first_host.guests[names[0]].handled == [query()]  # type: ignore[attr-defined]
 
@@ -281,13 +281,13 @@ def test_client_closes_old_channels_unless_they_are_needed(monkeypatch: pytest.M
             transaction = await used("transaction", query(transaction=b"t"))
             committed = await used("committed", query(transaction=b"t"), query(Mode.COMMIT, b"t"))
             waiting = await used("waiting", query())
-            cast("Echo", world.services["primary:waiting"]).respond = lambda *_: DeferredReply[Payload]()
+            cast("Echo", world.services["primary:waiting"]).respond = lambda *_: DeferredReply[WireMessage]()
             waiting.send_with_callback(query(), lambda reply: None)
             others = [await used(str(number), query()) for number in range(20)]
             assert (transaction.is_open, waiting.is_open, committed.is_open) == (True, True, False)
             assert not any(one.is_open for one in others[:16])
             (shared,) = (await world.first_host._server).multiplexed_sockets
-            await until(lambda: shared.channel_count == len(world.client._channels) == 4)
+            await until(lambda: shared.channel_count == len(world.client._multiplexed_channel_cache) == 4)
             assert not world.client._dial_tasks
 
     run_on("uvloop", body)
@@ -310,7 +310,7 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
                 with pytest.raises(Unreachable):
                     await world.client.acquire("primary:a", 3600)
             assert world.lookups == [HOST]
-            world.remember_host("primary:a", "")  # as the refreshed route does
+            world.cache_host_of_actor("primary:a", "")  # as the refreshed route does
             await leave(dedicated)
             await leave(Echo("primary:a", world, world.first_host))  # no route names the host
             assert not world.client._blocking_connections
@@ -320,6 +320,6 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
 
 def test_round_trips_are_kept_for_a_bounded_number_of_actors() -> None:
     round_trips = RoundTripSamples(lambda: None)
-    for number in range(latency.MAX_MEASURED_ACTORS + 10):
+    for number in range(latency.MAX_ACTORS_WITH_ROUND_TRIP_SAMPLES + 10):
         round_trips.record_round_trip(f"primary:{number}", 1.0)
-    assert len(round_trips.shortest_ms()) == latency.MAX_MEASURED_ACTORS
+    assert len(round_trips.shortest_ms_by_actor()) == latency.MAX_ACTORS_WITH_ROUND_TRIP_SAMPLES

@@ -14,16 +14,16 @@ from raylite.policies.catalogue import RoutingTable
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.regions import Regions
 from raylite.policies.routing import Nearest
-from raylite.router.client.admin import open_handle
+from raylite.router.client.admin import open_database_handle
 from raylite.router.transport import routing_table
-from raylite.router.transport.local_replicas import LocalReplicas
+from raylite.router.transport.local_replicas import LocalReplicaReaders
 from raylite.router.transport.replica_requests import on_demand_replica_region
 
 
 async def using(world: World, *names: str) -> None:
     await world.add(*map(database, names))
     for name in names:
-        open_handle(world.runtime, world.catalogue[name], "weur")
+        open_database_handle(world.runtime, world.catalogue[name], "weur")
     await asyncio.sleep(3)
     world.calls.clear()
     world.routes_sent = 0
@@ -37,7 +37,7 @@ def host_of(world: World, name: str) -> str | None:
 def test_first_query_needs_no_lookup_after_open_and_one_shared_lookup_without() -> None:
     async def case(world: World) -> None:
         await world.add(database("opened"), database("other"))
-        open_handle(world.runtime, world.catalogue["opened"], "weur")
+        open_database_handle(world.runtime, world.catalogue["opened"], "weur")
         await world.query("opened")
         assert not world.calls["wake"]
         began = now()
@@ -171,7 +171,7 @@ def test_failed_host_causes_few_registry_calls_and_queries_resume_promptly() -> 
 
 
 def test_routes_are_bounded_and_a_route_in_use_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routing_table, "MAX_ROUTES_PER_CLIENT", 10)
+    monkeypatch.setattr(routing_table, "MAX_CACHED_ROUTES_PER_CLIENT", 10)
 
     async def case(world: World) -> None:
         await using(world, "hot")
@@ -214,7 +214,7 @@ def test_region_without_a_replica_requests_only_a_nearer_one(region: str, wanted
 
 def test_file_of_a_hosted_replica_is_never_opened(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        LocalReplicas, "_open_replica_if_local", lambda *_: pytest.fail("searched for the file")
+        LocalReplicaReaders, "_open_replica_if_local", lambda *_: pytest.fail("searched for the file")
     )
 
     async def case(world: World) -> None:

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from tests.feed_mirror import Mirror
 
-from raylite.actors.features.extensions import WRITER_EXTENSIONS
+from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.feed.buffer import ChangeBuffer
 from raylite.actors.features.feed.recorder import ChangeRecorder
 from raylite.actors.features.files.load import apply_uploaded_file
@@ -19,8 +19,8 @@ from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import GroupRolledBack
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.sqlite.execution import GroupCommitRolledBack
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
@@ -44,13 +44,13 @@ from raylite.policies.features.table_load import (
     TableLoad,
 )
 from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.features.vectors import CREATE_REQUESTS_TABLE_SQL
+from raylite.policies.features.vectors import INDEX_DDL_REQUESTS_SCHEMA_SQL
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
 from raylite.router.execution.results import TimedResponse
 from raylite.router.features.feed.settings import read_feed_info
 from raylite.router.features.feed.snapshot import take_snapshot
 from raylite.router.features.feed.streams import AsyncChanges
-from raylite.router.features.files.tables.upload import write_trailer
+from raylite.router.features.files.tables.upload import append_table_metadata_trailer
 
 SECONDS = 60.0
 
@@ -71,14 +71,14 @@ class Writer:
 
     def __init__(self, folder):
         self.folder, self.commits, self.steps = folder, 0, 0
-        (folder / "db").write_bytes(EMPTY_DATABASE)
+        (folder / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
         self.open()
         self.run("CREATE TABLE t (id INTEGER PRIMARY KEY, a UNIQUE)")
         self.alter(enable=("t",))
 
     def open(self):
         self.engine = Engine.open_writer(
-            str(self.folder / "db"), self._committed, extensions=WRITER_EXTENSIONS
+            str(self.folder / "db"), self._committed, extensions=WRITE_CONNECTION_EXTENSIONS
         )
 
     def _committed(self, frames, executions):
@@ -178,7 +178,7 @@ def write_in_calls(db):
 def write_in_table_load(db):
     chunk = msgspec.msgpack.encode(RowChunk(("id",), [1]))
     (db.folder / "rows").write_bytes(len(chunk).to_bytes(CHUNK_LENGTH_FIELD_BYTES) + chunk)
-    write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}))
+    append_table_metadata_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}))
     assert (
         apply_uploaded_file(
             db.engine, FileLoadState(db.folder / "rows", TransferFormat.ROWS, lambda: None), SECONDS
@@ -193,7 +193,7 @@ def write_in_index_step(db):
     vectors._indexer.run_maintenance_step = lambda: (
         not db.engine.connection.execute("INSERT INTO t (id) VALUES (1)")
     )
-    assert vectors.run_index_step(SECONDS, None).error is None
+    assert vectors.run_index_maintenance_step(SECONDS, None).error is None
 
 
 WRITES = {
@@ -221,7 +221,7 @@ def test_every_kind_of_write_reaches_the_feed_through_the_engines_transaction(db
 
 def test_group_commit_keeps_transactions_apart_and_forgets_a_rollback(db):
     inserts = [query(f"INSERT INTO t VALUES ({n}, {n})") for n in (1, 2)]
-    with pytest.raises(GroupRolledBack):
+    with pytest.raises(GroupCommitRolledBack):
         db.engine.execute_group_commit([*inserts, query("INSERT INTO t VALUES (3, 3), (4, 1)")], SECONDS)
     before = db.commits
     db.engine.execute_group_commit(inserts, SECONDS)
@@ -282,7 +282,9 @@ def test_staged_load_records_the_target_and_never_the_staging_table(db):
     db.run(f"INSERT INTO {staging} (attempt, number, chunk) VALUES ('first', 0, ?)", params=(chunk,))
     with pytest.raises(NotAllowed, match="internal table"):
         db.alter(enable=(staging,))
-    write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}, StagedChunks(staging, {"first": 1})))
+    append_table_metadata_trailer(
+        db.folder / "rows", TableLoad("t", {"id": "INTEGER"}, StagedChunks(staging, {"first": 1}))
+    )
     assert (
         apply_uploaded_file(
             db.engine, FileLoadState(db.folder / "rows", TransferFormat.ROWS, lambda: None), SECONDS
@@ -415,10 +417,10 @@ def test_copied_row_that_predates_a_column_has_its_default(db, options):
 
 
 def test_vector_indexer_does_not_revive_a_definition_that_was_rolled_back(db):
-    db.run(CREATE_REQUESTS_TABLE_SQL)  # the indexer drops this table, which is one schema change
+    db.run(INDEX_DDL_REQUESTS_SCHEMA_SQL)  # the indexer drops this table, which is one schema change
     with pytest.raises(StatementError):
         db.run("ALTER TABLE t RENAME TO u", "SELECT nothing")
-    assert db.engine.get_extension(VectorExtension).run_index_step(SECONDS, None).error is None
+    assert db.engine.get_extension(VectorExtension).run_index_maintenance_step(SECONDS, None).error is None
     db.run("INSERT INTO t VALUES (1, 1)")
     assert db.summary() == "insert:1;"
 
@@ -477,7 +479,7 @@ def test_huge_update_needs_bounded_memory_and_can_be_resumed_anywhere(db):
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert peak < 8 * limits.FEED_RECORD_BYTES < db.info().size_bytes / 5
+    assert peak < 8 * limits.MAX_CHANGE_FEED_ROW_BYTES < db.info().size_bytes / 5
     changes = db.changes()
     assert [one.new["n"] for one in changes] == [-n for n in range(1, 601)]
     assert [one for one in changes if one.ends_transaction] == changes[-1:]
@@ -487,14 +489,16 @@ def test_huge_update_needs_bounded_memory_and_can_be_resumed_anywhere(db):
 
 
 def test_change_that_is_larger_than_a_page_is_split(db):
-    value = random.Random(1).randbytes(limits.FEED_PAGE_BYTES + 1)
+    value = random.Random(1).randbytes(limits.CHANGE_FEED_BYTES_PER_READ + 1)
     db.run("CREATE TABLE big (n, pad)")
     db.alter(enable=("big",))
     db.run("INSERT INTO big VALUES (1, 1), (2, ?1), (3, ?1), (4, 4)", params=(value,))
     changes = db.changes()
     assert [one.new["pad"] for one in changes] == [1, value, value, 4]
     assert db.changes(changes[1].cursor) == changes[2:]
-    assert db.run(f"SELECT max(length(body)) FROM {CHANGES_TABLE}")[0].rows == [(limits.FEED_RECORD_BYTES,)]
+    assert db.run(f"SELECT max(length(body)) FROM {CHANGES_TABLE}")[0].rows == [
+        (limits.MAX_CHANGE_FEED_ROW_BYTES,)
+    ]
 
 
 def test_full_disk_under_the_buffer_rolls_back(db, monkeypatch):
@@ -605,7 +609,7 @@ def test_feed_without_tables_runs_no_statement_of_its_own(db, monkeypatch):
     for method in ("execute", "execute_with_params"):
         monkeypatch.setattr(db.engine.internal_sql, method, None)
     monkeypatch.setattr(
-        db.engine.get_extension(ChangeRecorder), "_row_correctors_by_table", None
+        db.engine.get_extension(ChangeRecorder), "_preupdate_correctors_by_table", None
     )  # the hook would raise
     db.run("INSERT INTO t (id) VALUES (2)")
     db.script("ALTER TABLE t ADD b; DELETE FROM t")

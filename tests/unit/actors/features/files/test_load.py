@@ -10,12 +10,12 @@ import apsw
 import pytest
 from tests.unit.actors.sqlite.test_engine import Database, batch
 
-from raylite.actors.features.extensions import WRITER_EXTENSIONS
+from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.load import apply_uploaded_file
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
@@ -36,10 +36,12 @@ class Loading:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        (folder / "db").write_bytes(EMPTY_DATABASE)
+        (folder / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
         self.commits: list[int] = []
         self.engine = Engine.open_writer(
-            str(folder / "db"), lambda frames, _: self.commits.append(frames), extensions=WRITER_EXTENSIONS
+            str(folder / "db"),
+            lambda frames, _: self.commits.append(frames),
+            extensions=WRITE_CONNECTION_EXTENSIONS,
         )
 
     def load(self, sql: str, seconds: float = 30.0, refusal: Error | None = None) -> Error | None:

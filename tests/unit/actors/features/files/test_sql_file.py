@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
 from raylite.policies.sql import splitting
-from raylite.policies.sql.splitting import file_statements, statements
+from raylite.policies.sql.splitting import read_sql_file_statements, statements
 from raylite.policies.sql.tokens import strip_trailing_comments
 
 TRIGGER = (
@@ -36,7 +36,7 @@ class Dripping(io.BytesIO):
 
 
 def texts(file: io.BytesIO) -> list[splitting.FileStatement]:
-    return list(file_statements(file, "the SQL file"))
+    return list(read_sql_file_statements(file, "the SQL file"))
 
 
 def cut(text: str, block: int) -> list[str]:
@@ -103,7 +103,7 @@ def test_semicolons_in_strings_comments_and_triggers_end_nothing() -> None:
 
 def test_a_text_tells_its_line_and_how_far_it_goes() -> None:
     data = "\ufeffSELECT 'é\n';\nSELECT 2;".encode()
-    assert [(one.sql, one.line, one.file_end_offset) for one in texts(Dripping(data, 1))] == [
+    assert [(one.sql, one.line, one.end_byte_offset_in_file) for one in texts(Dripping(data, 1))] == [
         ("SELECT 'é\n';", 1, len(data) - 10),
         ("\nSELECT 2;", 3, len(data)),
     ]

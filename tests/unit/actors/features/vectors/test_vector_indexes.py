@@ -14,13 +14,13 @@ import numpy as np
 import pytest
 from tests.vector_data import DIMENSIONS, nearest, vectors
 
-from raylite.actors.features.extensions import READER_EXTENSIONS, WRITER_EXTENSIONS
+from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS, WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.load import apply_uploaded_file
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.vectors import schema
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.wal_format import EMPTY_DATABASE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies import limits
 from raylite.policies.errors import (
     ConstraintError,
@@ -33,8 +33,8 @@ from raylite.policies.errors import (
 from raylite.policies.features.feed import ALTER_FEED_SQL, FeedSettingsChange
 from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.features.vectors import (
-    CREATE_REQUESTS_TABLE_SQL,
-    INDEX_REQUESTS_TABLE,
+    INDEX_DDL_REQUESTS_SCHEMA_SQL,
+    INDEX_DDL_REQUESTS_TABLE,
     VectorIndexRequest,
 )
 from raylite.policies.query import Dialect, Mode, Query, Statement
@@ -54,13 +54,13 @@ def trained():
 
 
 class Database:
-    def __init__(self, path, content=EMPTY_DATABASE):
+    def __init__(self, path, content=EMPTY_DATABASE_FILE_CONTENT):
         self.path = path
         path.write_bytes(content)
         self.open()
 
     def open(self):
-        self.engine = Engine.open_writer(str(self.path), extensions=WRITER_EXTENSIONS)
+        self.engine = Engine.open_writer(str(self.path), extensions=WRITE_CONNECTION_EXTENSIONS)
 
     def execute(self, statement, mode=Mode.RUN, engine=None, **options):
         execution = (engine or self.engine).execute(Query("d", mode, (statement,), "", 60.0, **options), 60.0)
@@ -81,9 +81,9 @@ class Database:
         )
 
     def request(self, request):
-        self.rows(CREATE_REQUESTS_TABLE_SQL)
+        self.rows(INDEX_DDL_REQUESTS_SCHEMA_SQL)
         self.rows(
-            f"INSERT INTO {INDEX_REQUESTS_TABLE} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            f"INSERT INTO {INDEX_DDL_REQUESTS_TABLE} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
             *msgspec.structs.astuple(request),
         )
 
@@ -92,7 +92,7 @@ class Database:
         for _ in range(100):
             if not self.engine.get_extension(VectorExtension).has_indexing_work:
                 return
-            yield self.engine.get_extension(VectorExtension).run_index_step(60.0, None).error
+            yield self.engine.get_extension(VectorExtension).run_index_maintenance_step(60.0, None).error
         raise AssertionError("the indexer does not finish")
 
     def settle(self):
@@ -173,11 +173,12 @@ def test_search_reranks_a_small_part_of_the_table_on_every_kind_of_connection(db
     for open_reader in (
         Engine.open_replica_reader,
         Engine.open_primary_reader,
-        Engine.open_in_process_reader,
+        Engine.open_reader_in_client_process,
         Engine.open_immutable_reader,
     ):
         reader = open_reader(
-            db.path if open_reader == Engine.open_immutable_reader else path, extensions=READER_EXTENSIONS
+            db.path if open_reader == Engine.open_immutable_reader else path,
+            extensions=READ_CONNECTION_EXTENSIONS,
         )
         with closing(reader):
             assert db.candidates(query, engine=reader) == db.candidates(query)
@@ -264,7 +265,7 @@ def test_build_runs_in_bounded_steps_while_writes_and_searches_continue(db, stor
 def test_step_writes_nothing_while_writes_are_refused(db):
     db.request(VectorIndexRequest("docs", "e"))
     refusal = NoQuorum("d", 1, 3)
-    assert db.engine.get_extension(VectorExtension).run_index_step(60.0, refusal).error is refusal
+    assert db.engine.get_extension(VectorExtension).run_index_maintenance_step(60.0, refusal).error is refusal
     assert db.candidates(vectors(1)[0])
 
 
@@ -284,7 +285,7 @@ def test_step_can_be_interrupted_anywhere(db, monkeypatch):
             )
 
         db.engine.connection.set_progress_handler(interrupts, 1)
-        if db.engine.get_extension(VectorExtension).run_index_step(60.0, None).error is None:
+        if db.engine.get_extension(VectorExtension).run_index_maintenance_step(60.0, None).error is None:
             break
     db.engine.connection.set_progress_handler(None)
     assert allowed > 300
@@ -447,8 +448,8 @@ def test_waiting_request_follows_a_rename(tmp_path, way):
         db,
         way,
         "CREATE TABLE docs (a, e, z)",
-        CREATE_REQUESTS_TABLE_SQL,
-        f"INSERT INTO {INDEX_REQUESTS_TABLE} VALUES ('docs', 'e', 'l2', 2, 0, 0, 0, 1, NULL)",
+        INDEX_DDL_REQUESTS_SCHEMA_SQL,
+        f"INSERT INTO {INDEX_DDL_REQUESTS_TABLE} VALUES ('docs', 'e', 'l2', 2, 0, 0, 0, 1, NULL)",
         "ALTER TABLE docs DROP a",
         "ALTER TABLE docs RENAME TO papers",
         "ALTER TABLE papers RENAME e TO v",
@@ -470,8 +471,8 @@ def test_sql_cannot_reach_vec1(db):
         f"SELECT 1 FROM other, '{VEC1}'(zeroblob(64), 1)",
         f"DROP TRIGGER {VEC1}_insert",
         f"DROP TABLE [{VEC1}_base]",
-        f"ALTER TABLE other RENAME TO {INDEX_REQUESTS_TABLE}",
-        f"CREATE TABLE {INDEX_REQUESTS_TABLE} (a)",
+        f"ALTER TABLE other RENAME TO {INDEX_DDL_REQUESTS_TABLE}",
+        f"CREATE TABLE {INDEX_DDL_REQUESTS_TABLE} (a)",
         f"CREATE TABLE child (a REFERENCES {VEC1}_idx ON DELETE CASCADE)",
         f"CREATE TRIGGER t AFTER INSERT ON other BEGIN DELETE FROM {VEC1}_idx; END",
         f"CREATE VIEW w AS SELECT * FROM {VEC1}",
@@ -523,9 +524,9 @@ def test_damaged_model_is_reported_and_never_reaches_vec1(db, stored):
 
 def test_malformed_requests_are_discarded(db):
     before = db.indexes()
-    db.rows(CREATE_REQUESTS_TABLE_SQL)
+    db.rows(INDEX_DDL_REQUESTS_SCHEMA_SQL)
     db.rows(
-        f"""INSERT INTO {INDEX_REQUESTS_TABLE} VALUES (NULL, 1, 2, 3, 4, 5, 6, 7, 8),
+        f"""INSERT INTO {INDEX_DDL_REQUESTS_TABLE} VALUES (NULL, 1, 2, 3, 4, 5, 6, 7, 8),
         (CAST(x'ff' AS TEXT), 'e', 'l2', 2, 0, 0, 0, 1, 0),
         ('docs', 'e', 'l2', 1e9, 0, 0, 0, 1, NULL), ('missing', 'e', 'l2', 2, 0, 0, 0, 1, NULL),
         ('{VEC1}_base', 'vector', 'l2', 2, 0, 0, 0, 1, NULL), ('sqlite_schema', 'sql', 'l2', 2, 0, 0, 0, 1, NULL)"""
@@ -611,7 +612,7 @@ def test_triggers_that_an_earlier_release_left_behind_in_a_rename_are_renewed(co
 def test_rows_that_a_trigger_kept_from_an_earlier_release_are_indexed(released):
     db, stored = released
     db.engine.close()
-    with closing(Engine.open_writer(str(db.path), extensions=READER_EXTENSIONS)) as unaware:
+    with closing(Engine.open_writer(str(db.path), extensions=READ_CONNECTION_EXTENSIONS)) as unaware:
         # Like release 0.2.0, this writer never renews triggers.
         db.rows(IGNORING.format("INSERT"), engine=unaware)
         db.rows("INSERT INTO docs (rowid, e) VALUES (5000, ?)", -stored[1], engine=unaware)

@@ -61,7 +61,7 @@ def parse(words: list[str]) -> str:
 @pytest.mark.parametrize("path", GROUPS)
 def test_every_visible_command_is_in_exactly_one_section(path: str) -> None:
     group = GROUPS[path]
-    listed = [name for names in group.sections.values() for name in names]
+    listed = [name for names in group.command_names_by_heading.values() for name in names]
     assert sorted(listed) == sorted(name for name, command in group.commands.items() if not command.hidden)
 
 

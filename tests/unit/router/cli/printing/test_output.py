@@ -14,9 +14,15 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli import session
-from raylite.router.cli.printing.output import print_error, print_fields, print_names, print_note, print_table
+from raylite.router.cli.printing.output import (
+    print_error,
+    print_fields,
+    print_list_with_heading,
+    print_note,
+    print_table,
+)
 from raylite.router.cli.printing.progress import reserve_stdout_for_results
-from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP
+from raylite.router.cli.printing.wording import ACTOR_TABLE_COLUMN_HELP
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.insights import QueryInsight
 from raylite.router.cli.status.reports import (
@@ -118,7 +124,7 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
     with reserve_stdout_for_results():
         print_table([{text: text}], as_json=False)
         print_fields({"path": text}, as_json=False)
-        print_names("applied", [text], as_json=False)
+        print_list_with_heading("applied", [text], as_json=False)
         print_query_insights([QueryInsight(runs=1, scans=(text,), index=text)], as_json=False)
         print_note(text)
         print_error(StatementError(text))
@@ -136,14 +142,14 @@ def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFi
     with reserve_stdout_for_results():
         print_running_queries([QueryInFlight(1, "primary:shop", text, 1.0)], as_json=False)
         print_query_insights([QueryInsight(runs=1, text=text, index=text)], as_json=False)
-        print_names("applied", [text], as_json=False)
+        print_list_with_heading("applied", [text], as_json=False)
         print_error(StatementError(text))
     assert "".join(capsys.readouterr()).count(text) == 5
 
 
 def test_replica_without_a_process_is_reported_as_starting(capsys: pytest.CaptureFixture[str]) -> None:
     missing = ("follower:1", "replica:shop:weur", "replica:shop:apac")
-    starting = session._starting_replicas(missing, {"replica:shop:apac"})
+    starting = session._replicas_not_yet_started(missing, {"replica:shop:apac"})
     with reserve_stdout_for_results():
         print_system_status(SystemStatus((), missing, 0, starting=starting), as_json=False)
     assert capsys.readouterr().out.splitlines()[:3] == [
@@ -156,8 +162,8 @@ def test_replica_without_a_process_is_reported_as_starting(capsys: pytest.Captur
 def test_help_names_the_columns_as_the_table_does() -> None:
     lines = shown(80, STATUSES[:1])
     assert [line.split() for line in lines[:2]] == [
-        [name.split()[0] for name in ACTOR_COLUMN_HELP],
-        ["actor", "region", "pid", "state", *(name.split()[1] for name in ACTOR_COLUMN_HELP)],
+        [name.split()[0] for name in ACTOR_TABLE_COLUMN_HELP],
+        ["actor", "region", "pid", "state", *(name.split()[1] for name in ACTOR_TABLE_COLUMN_HELP)],
     ]
 
 

@@ -8,14 +8,18 @@ from io import StringIO
 import pytest
 from rich.cells import cell_len
 
-from raylite.router.cli.printing.rendering import OUTPUT_MODES, WIDTH_SAMPLE_ROWS, render
+from raylite.router.cli.printing.rendering import (
+    MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS,
+    OUTPUT_MODES,
+    print_query_result,
+)
 
 CONTROLS = "a\x1b[2J\r\n\t\x07\x08\x7f\x9b\u202ez"
 
 
 def rendered(columns, rows, mode="table", **options):
     file = StringIO()
-    assert render(columns, iter(rows), file, mode, **options) == len(rows)
+    assert print_query_result(columns, iter(rows), file, mode, **options) == len(rows)
     return file.getvalue()
 
 
@@ -55,7 +59,7 @@ def test_text_of_other_scripts_is_unchanged_and_aligned():
 
 
 @pytest.mark.parametrize("text", ["word " * 60, "x" * 300, "東京" * 70])
-@pytest.mark.parametrize("rows_before", [0, WIDTH_SAMPLE_ROWS])
+@pytest.mark.parametrize("rows_before", [0, MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS])
 def test_terminal_folds_a_long_value_without_losing_characters(text, rows_before):
     lines = rendered(["id", "text"], [(1, "ab")] * rows_before + [(2, text)], width=40).splitlines()
     assert max(map(cell_len, lines)) <= 40
@@ -76,10 +80,10 @@ def test_rows_are_printed_before_the_last_one_arrives(mode):
     file = StringIO()
 
     def rows():
-        yield from [("row",)] * (WIDTH_SAMPLE_ROWS + 2)
-        assert file.getvalue().count("row") > WIDTH_SAMPLE_ROWS
+        yield from [("row",)] * (MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS + 2)
+        assert file.getvalue().count("row") > MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS
 
-    render(["a"], rows(), file, mode)
+    print_query_result(["a"], rows(), file, mode)
 
 
 @pytest.mark.parametrize(("mode", "delimiter"), [("csv", ","), ("tsv", "\t")])

@@ -9,7 +9,12 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.cli.shell import history, script
 from raylite.router.cli.shell.history import OwnerOnlyHistoryFile, history_path
-from raylite.router.cli.shell.script import is_complete, read_lines, split_at_line_feeds, split_script
+from raylite.router.cli.shell.script import (
+    is_input_ready_to_run,
+    read_lines,
+    split_at_line_feeds,
+    split_script,
+)
 
 TRIGGER = "CREATE TRIGGER x AFTER INSERT ON t BEGIN\nSELECT 1;\nEND;"
 
@@ -46,8 +51,10 @@ def test_sql_that_starts_with_a_dot_is_not_a_dot_command():
 
 
 def test_enter_runs_only_complete_input():
-    assert all(map(is_complete, ["", "-- note", ".tables", "SELECT 1; -- note", TRIGGER]))
-    assert not any(map(is_complete, ["SELECT 1", "SELECT ';", "SELECT 1; /*", "SELECT 1 -- ;", TRIGGER[:-4]]))
+    assert all(map(is_input_ready_to_run, ["", "-- note", ".tables", "SELECT 1; -- note", TRIGGER]))
+    assert not any(
+        map(is_input_ready_to_run, ["SELECT 1", "SELECT ';", "SELECT 1; /*", "SELECT 1 -- ;", TRIGGER[:-4]])
+    )
 
 
 def test_statement_is_yielded_before_the_next_line_is_read():

@@ -14,7 +14,7 @@ from raylite.policies.head import (
     gcs_reconnect_timeout_seconds,
     head_status,
 )
-from raylite.policies.restarts import Restart, RestartCause, history_with_restart, recent_restarts
+from raylite.policies.restarts import Restart, RestartCause, add_restart_to_history, recent_restarts
 from raylite.router.cli.printing.progress import reserve_stdout_for_results
 from raylite.router.cli.printing.wording import (
     describe_head_node_loss,
@@ -88,7 +88,7 @@ def test_json_has_the_head_and_the_restarts(capsys):
 def test_crash_loop_does_not_hide_other_restarts():
     history = (Restart("follower:0", RestartCause.MEMORY, 0.0),)
     for second in range(2 * limits.MAX_RESTART_HISTORY_ENTRIES):
-        history = history_with_restart(history, Restart("primary:shop", RestartCause.CRASH, second))
+        history = add_restart_to_history(history, Restart("primary:shop", RestartCause.CRASH, second))
     assert describe_restarts(history, 200.0) == [
         "primary:shop restarted 1 s ago: crash (200 times)",
         "follower:0 restarted 3 min ago: out of memory",
@@ -99,10 +99,14 @@ def test_crash_loop_does_not_hide_other_restarts():
 def test_history_is_limited_in_length_and_age():
     history = ()
     for number in range(limits.MAX_RESTART_HISTORY_ENTRIES + 1):
-        history = history_with_restart(history, Restart(f"primary:{number}", RestartCause.NODE_LOST, number))
+        history = add_restart_to_history(
+            history, Restart(f"primary:{number}", RestartCause.NODE_LOST, number)
+        )
     assert len(history) == limits.MAX_RESTART_HISTORY_ENTRIES
     assert describe_restarts(history, 200.0)[-1] == "`raylite status --json` lists 90 more restarts."
     assert (
-        recent_restarts(history, limits.MAX_RESTART_HISTORY_ENTRIES + limits.RESTART_HISTORY_SECONDS)
+        recent_restarts(
+            history, limits.MAX_RESTART_HISTORY_ENTRIES + limits.RESTART_HISTORY_RETENTION_SECONDS
+        )
         == history[:1]
     )

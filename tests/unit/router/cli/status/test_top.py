@@ -16,12 +16,12 @@ from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.keyboard import watch_quit_key
 from raylite.router.cli.status.top import (
-    LOAD_COLUMN_HELP,
+    QUERY_LOAD_COLUMN_HELP,
     DatabaseLoad,
-    actor_rates,
-    database_loads,
+    actor_query_rates,
+    query_load_per_database,
+    query_rates_of_all_actors,
     render_top,
-    system_rates,
     total_queries_per_second,
 )
 
@@ -39,7 +39,7 @@ def test_rates_are_of_the_time_between_and_of_all_copies_together() -> None:
         copy("primary:quiet", Work()),
         ActorStatus("follower:0", "follower", "weur", 3, "storing"),
     ]
-    busiest, quiet = database_loads(actor_rates(before, now, 2.0))
+    busiest, quiet = query_load_per_database(actor_query_rates(before, now, 2.0))
     assert msgspec.structs.astuple(busiest) == (
         "shop",
         "weur",
@@ -56,8 +56,10 @@ def test_rates_are_of_the_time_between_and_of_all_copies_together() -> None:
 
 
 def test_a_process_that_is_new_makes_no_peak_and_no_rate_is_negative() -> None:
-    (found,) = database_loads(
-        actor_rates([copy("primary:shop", Work(9000), pid=1)], [copy("primary:shop", Work(50), pid=2)], 1.0)
+    (found,) = query_load_per_database(
+        actor_query_rates(
+            [copy("primary:shop", Work(9000), pid=1)], [copy("primary:shop", Work(50), pid=2)], 1.0
+        )
     )
     assert found.queries_per_second == 0.0
 
@@ -97,10 +99,10 @@ def hosted(total: int, **guests: int) -> SystemStatus:
 
 
 def test_hosts_have_totals_and_the_pattern_selects_their_databases() -> None:
-    found = system_rates(hosted(100, a1=10, a2=50, b=0), hosted(200, a1=40, a2=5, b=60), 1.0)
+    found = query_rates_of_all_actors(hosted(100, a1=10, a2=50, b=0), hosted(200, a1=40, a2=5, b=60), 1.0)
     text = StringIO()
     Console(file=text, width=80).print(
-        render_top(hosted(0), database_loads(found), 24, total_queries_per_second(found), "a*")
+        render_top(hosted(0), query_load_per_database(found), 24, total_queries_per_second(found), "a*")
     )
     lines = text.getvalue().splitlines()
     assert lines[0].endswith("100 queries/s, 900 databases (0 hibernating)")
@@ -129,7 +131,7 @@ def test_notes_are_complete_in_80_columns() -> None:
 def test_help_names_the_columns_as_the_table_does() -> None:
     lines = frame(SystemStatus((), (), 0))
     headers = " ".join(lines[lines.index("") + 1 :][:2])
-    assert sorted(headers.split()) == sorted(" ".join(LOAD_COLUMN_HELP).split())
+    assert sorted(headers.split()) == sorted(" ".join(QUERY_LOAD_COLUMN_HELP).split())
 
 
 def test_registry_is_not_listed_as_a_database() -> None:
@@ -139,7 +141,7 @@ def test_registry_is_not_listed_as_a_database() -> None:
 
     assert [
         (one.database, one.queries_per_second)
-        for one in database_loads(system_rates(system(0), system(5), 1.0))
+        for one in query_load_per_database(query_rates_of_all_actors(system(0), system(5), 1.0))
     ] == [("registry", 10)]
 
 
@@ -147,7 +149,9 @@ def test_guest_that_has_caught_up_shows_no_lag() -> None:
     primary = ActorStatus("primary:shop", "primary", "enam", 1, "open", bookmark="2")
     replica = ActorStatus("replica:shop:weur", "replica", "weur", 2, "serving", bookmark="2", lag_ms=6672.5)
     system = SystemStatus((), (), 0, guests={"host:enam:0": [primary], "host:weur:0": [replica]})
-    assert [one.lag_ms for one in database_loads(system_rates(system, system, 1.0))] == [0]
+    assert [
+        one.lag_ms for one in query_load_per_database(query_rates_of_all_actors(system, system, 1.0))
+    ] == [0]
 
 
 def test_q_quits_and_the_terminal_is_restored() -> None:

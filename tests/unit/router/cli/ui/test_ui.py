@@ -11,7 +11,7 @@ from fastapi.testclient import TestClient
 
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
-from raylite.policies.patterns import matches_pattern
+from raylite.policies.patterns import name_matches_glob
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.ui.monitor import DATABASES_PER_PAGE, SystemMonitor
@@ -44,7 +44,7 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
 
     def page(pattern: str, limit: int, after: str) -> DatabasePage:
         found = sorted(
-            (one for one in known if matches_pattern(one.name, pattern) and one.name > after),
+            (one for one in known if name_matches_glob(one.name, pattern) and one.name > after),
             key=lambda one: one.name,
         )
         return DatabasePage(tuple(found[:limit]), len(found))
@@ -64,11 +64,11 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
         assert [(one.database, place) for one, place in (await monitor.list_databases("quiet-399")).rows] == [
             ("quiet-399", "dedicated")
         ]
-        second = await monitor.list_databases("", first.next_page_after_name)
-        last = await monitor.list_databases("", second.next_page_after_name)
+        second = await monitor.list_databases("", first.next_page_cursor)
+        last = await monitor.list_databases("", second.next_page_cursor)
         listed = {load.database for one in (first, second, last) for load, _ in one.rows}
-        assert (listed, last.next_page_after_name) == ({one.name for one in known}, "")
-        lines = monitor.chart_series("shop", lambda one: one.queries_per_second)
+        assert (listed, last.next_page_cursor) == ({one.name for one in known}, "")
+        lines = monitor.query_load_chart_series("shop", lambda one: one.queries_per_second)
         assert list(lines) == ["enam primary", "weur replica"]
         assert lines["weur replica"][0][1] == pytest.approx(3 * lines["enam primary"][0][1], rel=0.01)
 

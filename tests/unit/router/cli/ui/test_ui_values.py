@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from raylite.router.cli.ui.downloads import SPREADSHEET_FORMAT, write_rows
+from raylite.router.cli.ui.downloads import SPREADSHEET_CSV_FORMAT_NAME, write_rows
 from raylite.router.cli.ui.values import (
     MAX_CELL_LENGTH,
     display_value,
@@ -56,7 +56,7 @@ def test_results_sort_as_in_sqlite():
 
 
 def test_only_the_spreadsheet_download_disarms_formulas(tmp_path):
-    for form, expected in (("CSV", "a,a\n=1,-2\n"), (SPREADSHEET_FORMAT, "\ufeffa,a\n'=1,-2\n")):
+    for form, expected in (("CSV", "a,a\n=1,-2\n"), (SPREADSHEET_CSV_FORMAT_NAME, "\ufeffa,a\n'=1,-2\n")):
         write_rows(tmp_path / "rows", form, ["a", "a"], [[("=1", -2)]])
         assert (tmp_path / "rows").read_text("utf-8") == expected
 

@@ -23,7 +23,7 @@ BLOBS = {"existing": {"b": "BLOB"}}
 def parse(request, tmp_path, monkeypatch):
     if request.param == "tiny":
         monkeypatch.setattr(csv_cells, "_READ_BLOCK_CHARACTERS", 3)
-        monkeypatch.setattr(csv_cells, "_MAX_LINES_READ_INDIVIDUALLY", 0)
+        monkeypatch.setattr(csv_cells, "_MAX_LINES_BEFORE_BLOCK_READS", 0)
         monkeypatch.setattr(json_batches, "_READ_BLOCK_CHARACTERS", 3)
 
     def parse(data, **options):
@@ -203,7 +203,7 @@ def test_file_without_one_clear_reading_is_refused(parse, name):
 )
 def test_file_of_empty_rows_is_refused(parse, monkeypatch, data):
     assert "were skipped: 999" in parse(data).notes
-    monkeypatch.setattr(text_files, "_ALLOWED_EMPTY_ROWS", 100)
+    monkeypatch.setattr(text_files, "_BASE_EMPTY_ROW_LIMIT", 100)
     with pytest.raises(LimitExceeded, match="number of empty rows"):
         parse(gzip.compress(data))
 

@@ -9,7 +9,7 @@ from starlette.requests import Request
 
 from raylite.router.features.files.transfer.common import run_on_thread
 from raylite.router.http import imports
-from raylite.router.http.transfers import SpoolDirectory
+from raylite.router.http.transfers import ImportExportDirectory
 
 
 class Blocked:
@@ -42,7 +42,7 @@ def test_transfer_waits_for_its_thread_when_cancelled_repeatedly():
 
 
 def test_spool_waits_for_the_thread_that_creates_its_folder(tmp_path):
-    spool = SpoolDirectory(tmp_path / "spool")
+    spool = ImportExportDirectory(tmp_path / "spool")
     spool._allocate_path_within_quota = work = Blocked()
     assert asyncio.run(work.outlasts_cancellation(spool.new_path()))
 
