@@ -35,7 +35,7 @@ class ProcessContext:
     def for_dedicated_actor(
         cls, name: str, config: Config, crash: Callable[[BaseException], None]
     ) -> ProcessContext:
-        """Create the context for an actor with its own process.
+        """Create the threads and process pools for a primary or replica that has a process to itself.
 
         See `SqlResources.for_dedicated_actor` for the arguments.
         """

@@ -26,9 +26,9 @@ class Backoff(msgspec.Struct, frozen=True):
             )
 
     def delay_seconds(self, attempt: int, jitter: float) -> float:
-        """Return the seconds to wait after failure number `attempt`, from 0.
+        """Return the seconds to wait before the next retry. `attempt` is 0 after the first failure.
 
-        `jitter` is a random number from 0 to 1.
+        `jitter` is a random number from 0, which halves the delay, to 1, which leaves it whole.
         """
         if attempt < 0 or not 0 <= jitter <= 1:
             raise ValueError(

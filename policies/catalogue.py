@@ -118,9 +118,9 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         return {one.actor: one.host for one in (route.primary, *route.replicas)}
 
     def with_state(self, state: DatabaseState) -> DatabaseEntry:
-        """Return a copy of this catalogue entry in another lifecycle state, with no shared hosts assigned.
+        """Return a copy of this catalogue entry in `state`, with no primary or replica assigned to a host actor.
 
-        Raises `ValueError` for an invalid transition.
+        Raises `ValueError` if `STATE_TRANSITIONS` does not allow the change.
         """
         if state is not self.state and state not in STATE_TRANSITIONS[self.state]:
             raise ValueError(f"database {self.name!r} cannot go from {self.state} to {state}")
@@ -131,8 +131,9 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     def with_host_actor_assignments(self, hosts: Mapping[str, str]) -> DatabaseEntry:
         """Return a copy of this catalogue entry that assigns its primary and replicas to host actors.
 
-        `hosts` maps the name of a primary or replica to the name of its host actor. If the primary is in
-        `hosts`, each replica that is not starts only when a session first reads in its region.
+        A host actor is a Ray actor that runs many databases. `hosts` maps the name of a primary or replica to
+        that of its host actor. If it omits the primary, all assignments are cleared. Otherwise, an omitted
+        replica starts only when a session first reads in its region.
         """
         primary = primary_name(self.name)
         if primary not in hosts:
@@ -144,7 +145,10 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
 
     @property
     def route(self) -> RouteEntry:
-        """The routing entry that tells clients where the primary and replicas run, unless the database hibernates."""
+        """The routing entry that tells clients where the database's primary and started replicas run.
+
+        It does not apply while the database hibernates, because the database then has no actors.
+        """
 
         def placed(actor: str, region: str) -> ActorPlacement:
             return ActorPlacement(actor, region, self.hosts_by_actor.get(actor, ""))
@@ -163,14 +167,14 @@ class DatabasePage(msgspec.Struct, frozen=True):
 
 
 class RoutingTable(msgspec.Struct, frozen=True):
-    """The primary and replicas of each database, by database name.
+    """The primary and replicas of each database by name, either complete or as a change to an earlier table.
 
-    A table with a higher version replaces a table with a lower version from the same source.
+    A table with a higher version replaces one with a lower version from the same `source_process`.
 
     Attributes:
         pickled_policy: A pickled routing policy, or b"" for the default.
         health_by_actor: The health of the actors that were polled, by name.
-        source_process: The routing actor's process, or "" for the registry.
+        source_process: The id of the routing actor's process that sent the table, or "" for the registry.
         base_version: The version to which this change applies, or 0 for a complete table.
         removed_databases: The databases that no longer have a route.
     """

@@ -187,7 +187,7 @@ def lease_seconds_above_default(config: Config) -> float:
 def check_settings_match_running_config(
     given: Mapping[str, float | str] | Config | None, running: Config
 ) -> None:
-    """Raise `NotAllowed` if a given setting differs from that of a running system, which cannot change it."""
+    """Raise `NotAllowed` if a setting in `given` differs from `running`, because a change needs a restart."""
     different = [
         f"{name} from {format_setting(getattr(running, name))} to {format_setting(value)}"
         for name, value in validate_setting_overrides(given).items()

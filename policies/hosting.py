@@ -24,7 +24,7 @@ PrimaryOrReplicaConfig = PrimaryConfig | ReplicaConfig
 
 
 class PlacementMode(enum.StrEnum):
-    """Whether a database has its own Ray actors (DEDICATED), or shares host actors with others (SHARED).
+    """Whether a database has Ray actors of its own (DEDICATED), or shares them with other databases (SHARED).
 
     AUTO lets raylite choose, and move the database as its load changes.
     """
@@ -43,17 +43,18 @@ class PlacementMode(enum.StrEnum):
 
 
 class HostAssignments(msgspec.Struct, frozen=True):
-    """The registry's instruction to a shared host to start or stop primaries and replicas, the host's guests.
+    """The registry's instruction to start or stop primaries and replicas in a host actor, which runs many.
 
-    The registry assigns `version` after committing a change, and before it reads the catalogue for a complete list.
-    A host can therefore ignore whatever is older than what it already knows about a guest.
+    The registry assigns `version` after committing a change, and before it reads the catalogue for a
+    complete list. The host actor can therefore ignore an instruction about a primary or replica that is
+    older than the last one it got.
 
     Attributes:
         version: Increases with every message, also across restarts of the registry.
-        actors_to_open: The guests to run. A guest that is already running is left alone.
-        actors_to_close: The names of the guests to stop.
-        is_complete_list: Whether `actors_to_open` lists every guest, so that all others stop. Such guests start
-            gradually.
+        actors_to_open: The primaries and replicas to run. One that is already running is left alone.
+        actors_to_close: The names of the primaries and replicas to stop.
+        is_complete_list: Whether `actors_to_open` lists all that the host actor should run. The listed
+            ones then start gradually, and all others stop.
         full_list_request_id: The `HostReport.full_list_request_id` that a complete list responds to, or 0.
     """
 
@@ -110,7 +111,7 @@ def registry_epoch_from_version(version: int) -> int:
 
 
 def host_actor_name(region: str, number: int) -> str:
-    """Return the Ray actor name of one of a region's shared hosts."""
+    """Return the name of a region's host actor `number`: a Ray actor that runs many primaries and replicas."""
     return f"{HOST_ACTOR_NAME_PREFIX}{region}:{number}"
 
 

@@ -15,7 +15,10 @@ _PORT_RANGE_PATTERN: Final = re.compile(r"([0-9]{1,5})-([0-9]{1,5})")
 
 
 def parse_port_range(value: object) -> range | None:
-    """Return the ports of `FIRST-LAST`, or None for `any`. Raise `ParameterError` for every other value."""
+    """Parse an inclusive port range such as "9000-9099". Return None for "any", which allows every port.
+
+    Raises `ParameterError` unless the range has at least `MIN_PORTS_IN_RANGE` ports from 1024 to 65535.
+    """
     if value == ANY_PORT:
         return None
     if isinstance(value, str) and (match := _PORT_RANGE_PATTERN.fullmatch(value)):

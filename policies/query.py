@@ -56,9 +56,10 @@ class Dialect(enum.StrEnum):
 
 
 class InternalSqlText(str):
-    """SQL that raylite wrote for its own use, such as a listing of the schema. Pass it wherever SQL is accepted.
+    """A string that marks SQL as raylite's own, such as a schema listing. Pass it wherever SQL is accepted.
 
-    The user cannot make its result smaller, so lower settings of `result_rows` and `result_bytes` do not apply to it.
+    If a user lowers the result size limits `result_rows` and `result_bytes`, such a query is not affected,
+    because the user cannot rewrite it to return less.
     """
 
     __slots__ = ()
@@ -91,8 +92,9 @@ class Watch(msgspec.Struct, frozen=True, array_like=True):
     A long poll without statements waits for any commit.
 
     Attributes:
-        after: `Answer.seen` of the previous poll. The read runs once the server is past it, or at once if it is "".
-        digest: The digest of the results that the client has, or empty.
+        after: The bookmark (log position) that the previous poll returned in `Answer.seen`. The read runs
+            once the primary or replica has a later entry, or at once if this is "".
+        digest: A hash of the results that the client already has, to detect a change, or empty.
         wait_seconds: The time after which the primary or replica responds without results.
         run_seconds: The time limit of each run of the read.
     """
@@ -122,7 +124,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
         step: The number of earlier queries in that transaction. Step 0 begins it.
         only_reads: The client is not permitted to write.
         recalls: The session's `last_insert_rowid()` and `changes()`. With None they are those of the latest write.
-        expect_read: Run on a read-only connection. If the query would write, the response is `RESEND_AS_WRITE_RESPONSE`.
+        expect_read: Run on a read-only connection. If the query would write, the response is
+            `RESEND_AS_WRITE_RESPONSE`.
         watch: Set if the query is a long poll.
     """
 
@@ -182,11 +185,17 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The successful response to a query, with one `Rows` result for each statement.
 
+    A long poll (a read that waits for its result to change) gets no results if nothing changed.
+
     Attributes:
-        bookmark: The newest log entry that the query may have seen.
-        wrote: At least one statement was not read-only.
-        cursor: The id of the cursor at `served_by` that holds the later rows, or "" if the results are complete.
-        seen: For a long poll, an entry that the query has certainly seen. If nothing changed, there are no results.
+        bookmark: The position of the newest log entry that the query may have seen.
+        served_by: The name of the actor that ran the query.
+        region: That actor's region.
+        primary: Whether that actor is the primary.
+        wrote: Whether at least one statement was not read-only.
+        cursor: The id with which to fetch the remaining rows from that actor, or "" if there are none.
+        seen: For a long poll, the position of a log entry that the results certainly include. The next
+            poll waits for a later entry.
     """
 
     results: list[Rows]
@@ -200,9 +209,12 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """An error on the wire, given by the name of its class in `policies.errors` and by its fields.
+    """The response to a query that failed.
 
-    `bookmark` has the same meaning as in `Answer`, or is "".
+    Attributes:
+        error: The name of the exception's class in `policies.errors`.
+        fields: The values from which the client rebuilds the exception.
+        bookmark: The position of the newest log entry that the query may have seen, or "".
     """
 
     error: str

@@ -27,8 +27,8 @@ class InProcessReadCounts(msgspec.Struct):
     Attributes:
         queries: The number of queries. A batch is one query.
         totals_by_sql: The statistics of each SQL text.
-        slow_queries_by_bucket: The number of queries beyond the histogram's first bucket, by the binary exponent of
-            their duration.
+        slow_queries_by_bucket: A latency histogram. The key n counts the queries that took from 2**(n-1)
+            to 2**n seconds. Those faster than 2**`FIRST_LATENCY_BUCKET_LOG2_SECONDS` seconds are left out.
     """
 
     queries: int = 0

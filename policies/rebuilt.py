@@ -8,19 +8,18 @@ from raylite.policies.quorum import Member
 
 
 class RecoveryPoint(msgspec.Struct, frozen=True):
-    """The point up to which a database is rebuilt from cold storage.
-
-    Writes that were acknowledged after `bookmark` are lost.
+    """The log position up to which a database is rebuilt from cold storage. Later writes are lost.
 
     Attributes:
-        bookmark: The newest complete log entry that cold storage held.
+        bookmark: The position of the newest complete log entry that cold storage held.
         time_us: The timestamp of that entry.
-        epochs: The epochs of the log up to that entry.
-        epoch: The epoch of the entry that continues the log. It exceeds every epoch that may have been used.
+        epochs: Each epoch (Raft term) up to that entry, with the sequence number of its first entry.
+        epoch: The epoch of the first entry after the recovery. It exceeds all that may have been used.
         problem: Why the database cannot be rebuilt, or "".
-        former: In a system that keeps running, the former members, whose logs of the database no longer count.
-        piece_version: The chunk format of the entry that continues the log. That entry is computed again when it is
-            needed, and must keep its digest.
+        former: If one database of a running system is rebuilt, its previous followers. Their copies of
+            its log are no longer valid.
+        piece_version: The chunk format version of the first entry after the recovery. It is recorded
+            because that entry is computed again when it is needed, and must keep its digest.
     """
 
     bookmark: str
@@ -44,9 +43,9 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     """The report of rebuilding a whole system from cold storage.
 
     Attributes:
-        databases: The rebuilt databases: first the catalogue, and then the others by name.
-        known_database_ids: The ids of the catalogue, of its databases, and of the deleted databases that it still
-            lists.
+        databases: The rebuilt databases. The catalogue, which lists all others, comes first, and the rest
+            follow in name order.
+        known_database_ids: The ids of the catalogue and of every database that it lists, even as deleted.
     """
 
     databases: tuple[RebuiltDatabase, ...]

@@ -30,9 +30,10 @@ _CAUSES_BY_RAY_DEATH_REASON: Final = {
 
 
 def restart_cause_of_ray_death(reason: str) -> RestartCause | None:
-    """Return the `RestartCause` for Ray's reason for an actor's death, or None if the actor must not be restarted.
+    """Convert Ray's reason for an actor's death, such as "NODE_DIED", to a `RestartCause`.
 
-    Such an actor was killed or left on purpose, or it could not be scheduled or constructed.
+    Return None if the actor must not be restarted: it was killed or exited on purpose, or it could not be
+    scheduled or constructed.
     """
     return _CAUSES_BY_RAY_DEATH_REASON.get(reason)
 
@@ -59,7 +60,10 @@ def recent_restarts(history: Iterable[Restart], now: float) -> tuple[Restart, ..
 
 
 def add_restart_to_history(history: Iterable[Restart], new: Restart) -> tuple[Restart, ...]:
-    """Add a restart to a history, newest first. An actor that keeps crashing takes only one entry."""
+    """Return the recent restart history with `new` added, newest first.
+
+    Restarts of the same actor with the same cause are merged into one entry with a count.
+    """
     kept = recent_restarts(history, new.time)
     same = [one for one in kept if (one.actor, one.cause) == (new.actor, new.cause)]
     merged = msgspec.structs.replace(new, count=new.count + sum(one.count for one in same))

@@ -17,16 +17,19 @@ _HEALTH_OF_DOWN_ACTOR: Final = ActorHealth(alive=False)
 
 
 class RouteChanges(msgspec.Struct, frozen=True):
-    """The routing actor's response to a client's poll: the subscribed routes that changed since the last response.
+    """The routing actor's response to a client's poll: the subscribed routes that have changed.
+
+    A route says where a database's primary and replicas run.
 
     Attributes:
-        subscription_id: The subscription's id. A new id means an empty subscription, so the client subscribes again.
-        version: The number of this response. The next poll acknowledges it.
-        pickled_policy: The pickled routing policy, b"" for the default, or None if the client already has it.
+        subscription_id: The id of the client's subscription. A new id means that the subscription has no
+            databases, so the client must subscribe to them again.
+        version: The sequence number of this response. The next poll acknowledges it.
+        pickled_policy: The pickled routing policy, b"" for the default, or None if the client has it.
         routes: Routes by database name. A database that is hibernating or deleted has None.
         health_by_actor: The health of the primaries and replicas in `routes`, by actor name.
-        unresponsive_hosts: All hosts that do not respond. Their databases count as down, whatever `health_by_actor`
-            says.
+        unresponsive_hosts: The names of all host actors that do not respond. The primaries and replicas
+            that they run count as down, whatever `health_by_actor` says.
     """
 
     subscription_id: str
@@ -43,8 +46,9 @@ def replicas_and_primary(route: RouteEntry) -> tuple[ActorPlacement, ...]:
 
 
 def actor_health_until_first_report(route: RouteEntry, copy: ActorPlacement) -> ActorHealth:
-    """Return the health to assume for a primary or replica whose health the routing actor has not reported yet.
+    """Return the health to assume for a primary or replica until the routing actor reports on it.
 
-    A replica in a shared host counts as down, so that it gets no reads until it is ready to serve them.
+    A replica in a host actor, which many databases share, counts as down, so that it gets no reads until
+    it is ready to serve them. Any other primary or replica counts as alive.
     """
     return _HEALTH_OF_DOWN_ACTOR if copy.host and copy != route.primary else _HEALTH_OF_LIVE_ACTOR

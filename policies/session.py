@@ -32,9 +32,10 @@ class SessionState(msgspec.Struct, frozen=True):
     always_primary: bool = False
 
     def advance_bookmark(self, text: str) -> SessionState:
-        """Return the session's state after a response or error that carried this bookmark.
+        """Return the session's state after a response or error that carried the bookmark (log position) `text`.
 
-        An empty bookmark changes nothing.
+        The new state has the newer of `text` and the current bookmark. Replicas may serve its next query,
+        unless `always_primary` is set. An empty `text` changes nothing.
 
         Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
         """
@@ -50,12 +51,12 @@ class SessionState(msgspec.Struct, frozen=True):
         return SessionState(seen, text, self.always_primary, self.always_primary)
 
     def require_bookmark(self, text: str) -> SessionState:
-        """Return a session state whose next query must also see the write at this bookmark. `needs_primary` is kept.
+        """Return a session state whose next query must see the write at the bookmark (log position) `text`.
+
+        If the next query had to go to the primary, it still must. After a write whose outcome is unknown, pass
+        `FIRST_PRIMARY` as `text`. The next query then goes to the primary, which alone knows that outcome.
 
         Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
-
-        Pass `FIRST_PRIMARY` after a write whose outcome is unknown. Only the primary knows that outcome, so it then
-        serves the next query.
         """
         if text == FIRST_PRIMARY:
             return msgspec.structs.replace(self, needs_primary=True)

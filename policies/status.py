@@ -123,10 +123,10 @@ class ActorStatus(msgspec.Struct, frozen=True):
 
 
 def with_zero_lag_if_caught_up(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]:
-    """Return the statuses with a lag of 0 for each replica that has reached its primary's bookmark.
+    """Return the statuses with `lag_ms` set to 0 for each replica that has its primary's newest log entry.
 
-    A replica reports the delay of its newest log entry as its lag, because it cannot know whether the
-    primary has a newer entry.
+    A replica cannot know by itself that it has caught up. It reports as its lag how long after the commit
+    it applied its newest entry.
     """
     found = tuple(statuses)
     newest = {

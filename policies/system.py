@@ -63,9 +63,10 @@ class Node(msgspec.Struct, frozen=True):
 
     @property
     def suitability(self) -> NodeSuitability:
-        """How suitable the node is for raylite's actors. Its storage label, if set, overrides the kind of machine.
+        """How suitable the node is for raylite's actors.
 
-        A GPU on the head does not count, because the head runs anyway.
+        The first of these that applies decides: the node is draining, has the label `raylite.io/storage`, is a
+        spot instance, or has a GPU. A GPU on Ray's head node is ignored, because the head runs anyway.
         """
         if self.draining:
             return NodeSuitability.DRAINING
@@ -179,13 +180,15 @@ def retention_days_to_seconds(days: float) -> float:
 
 
 class RegistryStartArguments(msgspec.Struct, frozen=True):
-    """The arguments with which the registry actor starts.
+    """The arguments of the registry actor, which keeps the list of databases in a database, the catalogue.
 
     Attributes:
-        members: The last known members of the catalogue's database.
-        sites: Where the followers run.
-        first_members: The members that the catalogue began with. Every data directory must name the same ones.
-        next_follower: The lowest follower number that was unused at the system's start.
+        record: The identity of the system.
+        members: The last known followers of the catalogue.
+        sites: The locations of the follower actors.
+        goal: The number and kind of nodes that should run a follower.
+        first_members: The catalogue's original followers. Every data directory must record the same ones.
+        next_follower: The lowest N for which the name `follower:N` was unused at the system's start.
     """
 
     record: SystemRecord
@@ -203,8 +206,8 @@ class PrimaryConfig(msgspec.Struct, frozen=True):
     Attributes:
         members: The followers to contact first.
         directory: The primary's directory, relative to its node's data directory.
-        directory_lock_wait_seconds: How long to wait for a predecessor on this node to release the directory, if longer
-            than a lease.
+        directory_lock_wait_seconds: How long to wait for the previous primary on this node to unlock the
+            directory. A value below the duration of a primary's lease has no effect.
     """
 
     database_id: str
@@ -245,7 +248,10 @@ def primary_name(database: str) -> str:
 
 
 def database_of_actor(actor: str) -> str:
-    """Return the database name in the actor name of a primary or replica. The registry's name is returned unchanged."""
+    """Return the database name in an actor name: "shop" for "primary:shop" or "replica:shop:weur".
+
+    A name without a colon, such as "registry", is returned unchanged.
+    """
     return actor.split(":")[1] if ":" in actor else actor
 
 

@@ -24,16 +24,21 @@ _IN_PROCESS_READER_MODULE: Final = "raylite.actors.replica.in_process"
 
 @cache
 def ray_backend() -> RayBackend:
-    """Return this process's backend for Ray. The first call imports Ray, so do not make it on an event loop."""
+    """Return the object through which this process's client starts and reaches raylite's actors on Ray.
+
+    The first call imports Ray, which is slow, so do not make it on an event loop.
+    """
     from raylite.actors.cluster.backend import backend
 
     return backend
 
 
 def create_local_backend(path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> LocalBackend:
-    """Return the backend that runs all of raylite's actors inside this process, without Ray.
+    """Return a backend that runs all of raylite's actors inside this process, without Ray.
 
-    `run` runs a coroutine on the actors' loop, with a timeout.
+    Args:
+        path: The data directory.
+        run: Runs a coroutine on the actors' event loop, given the coroutine and a timeout in seconds.
     """
     from raylite.actors.local.backend import InProcessBackend
 
@@ -50,9 +55,9 @@ def node_region() -> str:
 
 
 def open_local_replica(directory: Path, config: Config) -> ReplicaFileReader | None:
-    """Open a running replica's files in `directory` on this node, for in-process reads.
+    """Open the SQLite file of a replica on this node, so that the client can read it without a request.
 
-    Return None if there is none.
+    Return None if no running replica has its files in `directory`.
     """
     if _IN_PROCESS_READER_MODULE not in sys.modules and not any(directory.parent.glob(f"{directory.name}*")):
         return None  # a client without a replica on its node never loads the SQL engine

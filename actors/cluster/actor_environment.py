@@ -57,7 +57,10 @@ class RayActorEnvironment:
         return str(ray.util.get_node_ip_address())
 
     async def ensure_idle_ray_worker(self, marker: Path) -> None:
-        """Have Ray keep an idle worker process on this node, so that a replacement actor starts sooner."""
+        """Have Ray keep an idle worker process on this node, so that a replacement actor starts sooner.
+
+        The node's actors touch the file `marker`, so that only one of them asks at a time.
+        """
         await ray_actors.prestart_idle_ray_worker(
             marker, partial(run_head_request, nodes.run_task_in_disposable_worker)
         )

@@ -28,9 +28,10 @@ _ACTOR_MODULES_TO_PRELOAD: Final = ("raylite.actors.cluster.launch", "raylite.ac
 
 
 def prepare_actor_process(name: str) -> None:
-    """Prepare an actor's process: undo Ray's raised OOM score, and start the background threads.
+    """Set up the process of the actor `name`, without waiting for Ray's head node.
 
-    Never waits for Ray's head node.
+    This undoes Ray's raised OOM score, enables detection of event loop stalls, and publishes the node's GCS
+    reconnect timeout. In the routing actor, it also starts the thread that restarts failed actors.
     """
     machine.current_machine.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
     progress.enable_loop_stall_detection()

@@ -50,7 +50,11 @@ class RayConnection:
         return self._started_ray_node_join_info is not None
 
     def can_join_cluster(self, path: Path, *, use_current: bool) -> bool:
-        """Return whether a Ray cluster is running for this data directory."""
+        """Return whether there is a Ray cluster to join, so that this process need not start a node.
+
+        There is if `RAY_ADDRESS` is set, if the data directory `path` records a running cluster, or if
+        `use_current` is set and this process is already connected to Ray.
+        """
         system.check_not_ray_client()
         if (use_current and nodes.is_connected()) or "RAY_ADDRESS" in os.environ:
             return True
@@ -138,9 +142,9 @@ class RayConnection:
         self._owns_ray_connection = False
 
     def flush_to_cold_storage(self) -> str:
-        """Upload all acknowledged writes to cold storage, if this process runs an embedded Ray node.
+        """Upload all acknowledged writes to cold storage before the Ray node that this process started stops.
 
-        Return a warning if the upload fails, and "" otherwise.
+        Does nothing if it started no node. Return a warning if the upload fails, and "" otherwise.
         """
         if (
             self._started_ray_node_join_info is None or not self.is_connected
@@ -152,7 +156,10 @@ class RayConnection:
         return str(report) if report.reason else ""
 
     def close(self) -> None:
-        """Disconnect from Ray if raylite has connected, which stops an embedded node. Unlock the data directory."""
+        """Call `ray.shutdown` if raylite called `ray.init`, and unlock the data directory.
+
+        The shutdown also stops a Ray node that this process started.
+        """
         if self._owns_ray_connection:
             system.disconnect_from_ray()
             self._owns_ray_connection = False

@@ -74,10 +74,11 @@ def old_client_error() -> NotAllowed:
 
 @cache
 def make_version_checking_actor_class(service: type) -> type:
-    """Return an actor class that forwards a call to `service` only if it has the keyword `protocol=PROTOCOL`.
+    """Return an actor class that wraps the class `service` and rejects callers of other protocol versions.
 
-    A 0.1.0 client checks no version when it joins, so the actors that it calls first must refuse it.
-    The constructor takes `service`, a function that returns the refusal, and the service's own arguments.
+    Each call must pass the keyword `protocol=PROTOCOL`. A 0.1.0 client checks no version when it joins, so
+    the actors that it calls first must refuse it. The constructor takes `service`, a function that returns
+    the error for a refused call, and the service's own arguments.
     """
 
     def construct(self: Any, kind: type, refusal: Callable[[], Exception], *arguments: object) -> None:

@@ -163,14 +163,13 @@ async def upload_awake_databases(
 ) -> UploadReport:
     """Upload the writes of the catalogue and of all awake (not hibernating) databases to cold storage.
 
-    With `closing`, then quiesce each primary, which uploads the writes that it has accepted meanwhile.
-
     Args:
-        call: Calls an actor.
-        registry_id: The id of the catalogue's database.
+        call: Calls a method of a named actor.
+        registry_id: The id of the catalogue, the internal database that lists all others.
         primaries: The primary actors to flush even if the registry cannot list the awake databases.
-        hosts: The host actors whose hosted primaries to flush in that case too.
-        closing: Whether the cluster is stopped next, so that primaries must stop accepting queries.
+        hosts: The host actors, which run many primaries each, to flush in that case too.
+        closing: Whether the cluster is stopped next. After a successful upload, each primary then stops
+            accepting queries, and uploads the writes that it has accepted meanwhile.
     """
 
     async def flush(primary: Primary, _actor: str, _database_id: str) -> None:
@@ -209,9 +208,10 @@ async def upload_awake_databases(
 async def _run_on_every_primary(
     call: ActorMethodCaller, registry_id: str, step: PrimaryUploadStep, seconds: float
 ) -> dict[str, str]:
-    """Run `step` for each awake database, then for the catalogue. Return the reasons for failures, by actor.
+    """Run `step` on the primary of each database that is not hibernating, then on the catalogue's primary.
 
-    The awake databases are listed again after each round, because they may wake, hibernate or be deleted meanwhile.
+    Failures are retried for up to `seconds`. Return the reasons for those that remain, by actor name. The
+    databases are listed again after each round, because they may wake, hibernate or be deleted meanwhile.
     """
     silent = f"no response within {seconds:g} s"
     done: set[str] = set()

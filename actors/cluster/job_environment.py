@@ -73,9 +73,10 @@ def runtime_env_actor_options() -> dict[str, Any]:
 
 
 def runtime_env_for_raylite_actors(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:
-    """Return the `runtime_env` for raylite's actors: the Ray job's `runtime_env` without its uploaded files.
+    """Return the `runtime_env` for raylite's actors: that of the job, without `working_dir` and `py_modules`.
 
-    The files are kept if raylite itself, or another field of the `runtime_env`, may need them.
+    Those two fields are kept if another field may refer to their files, or if `needs_files()` says that
+    raylite itself needs them.
     """
     others = {field: value for field, value in job.items() if field not in _RUNTIME_ENV_WITH_EMPTY_PACKAGES}
     is_independent = all(

@@ -69,7 +69,10 @@ class RayCluster:
         host: str = "",
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> ActorT:
-        """Return a typed proxy for an actor, or for a primary or replica inside the host actor `host`."""
+        """Return a proxy whose methods, those of the class `kind`, call the actor `name` with a timeout.
+
+        If `host` is set, `name` is a primary or replica that runs inside that host actor.
+        """
         return make_actor_proxy(kind, route_calls_through_host(self._call_actor, host), name, seconds)
 
     async def start_host(
@@ -182,7 +185,7 @@ class RayCluster:
         spare: bool,
         scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
-        """Scan the nodes' disks with Ray tasks, and start the followers that are needed."""
+        """Scan the nodes' disks for followers' log files, and start the followers that are new or have moved."""
         start = partial(start_follower, settings=self._settings, call_process=self._call_actor)
         return await run_head_request(
             partial(scan_disks_and_start_followers, spare=spare, scope=scope),
@@ -224,7 +227,10 @@ class RayCluster:
 
 
 class RayRoutingEnvironment(RayActorEnvironment):
-    """Lets the routing actor move the registry and store the routing policy. Implements `RoutingEnvironment`."""
+    """Lets the routing actor restart the registry actor on another node, and store the routing policy.
+
+    Implements `RoutingEnvironment`.
+    """
 
     async def replace_registry(self, node: str) -> None:
         """Kill the registry actor if it runs on `node`, and start a new one, on another node if possible.
@@ -296,6 +302,6 @@ def start_routing_actor(
 def _start_version_checking_actor(
     service: type, name: str, options: dict[str, Any], *arguments: object
 ) -> Any:
-    """Start an actor that refuses calls without the keyword `protocol=PROTOCOL`."""
+    """Start an actor that rejects callers with another version of raylite's protocol. Return its handle."""
     actor = ray_actors.NamedActorSpec(compatibility.make_version_checking_actor_class(service), name, options)
     return actor.get_or_start(service, compatibility.old_client_error, *arguments)

@@ -150,7 +150,10 @@ def store_system_metadata(
 def store_system_metadata_via_followers(
     followers: Sequence[Any], data_dir: str, record: SystemRecord, members: Members | None, next_follower: int
 ) -> None:
-    """Store the system's metadata through follower actors, as Ray runs no task on a draining node. Ignore failures."""
+    """Have these follower actors write the raylite system's metadata to their nodes' data directories.
+
+    This reaches draining nodes, on which Ray runs no tasks. Failures are ignored.
+    """
 
     def store(_follower: object) -> bool:
         return _store_system_metadata_locally(data_dir, record, members, next_follower)
@@ -245,7 +248,10 @@ def run_on_nodes(
 
 
 def _describe_disk_problem(cause: object) -> str:
-    """Describe why a node's data directory cannot be used. Advice that is specific to the error is kept."""
+    """Return a message that says why a node's data directory cannot be used, given the exception `cause`.
+
+    It includes the error's advice only for a version mismatch, or for a `Corrupt` with custom advice.
+    """
     if isinstance(cause, UnsupportedVersion):
         return str(cause)
     if isinstance(cause, Corrupt) and cause.advice != Corrupt.advice:
@@ -279,7 +285,8 @@ def _make_remote_task(function: Callable[..., object], **options: Any) -> Any:
 def _call(_work: object) -> None:
     """Reject a raylite 0.1.0 client with `NotAllowed`.
 
-    That release calls this function by name, in a Ray task, to read and write a node's disk.
+    The function must keep its name, because that release runs it by name, as a Ray task, to read and write
+    a node's disk.
     """
     raise compatibility.old_client_error()
 
@@ -336,9 +343,9 @@ def store_registry_start_args(plan: RegistryStartArguments) -> None:
 
 
 def store_registry_members(members: Members) -> None:
-    """Record which followers now replicate the catalogue's log, in the registry's start arguments in the GCS.
+    """Record in the GCS which followers now replicate the catalogue's log, for the registry's next start.
 
-    The nodes' data directories keep the initial membership.
+    The initial membership, which is stored in the nodes' data directories, is not updated.
     """
     _update_registry_start_args(members=members)
 
@@ -400,7 +407,7 @@ def load_routing_policy() -> bytes:
 
 
 def actor_process_state(handle: Any) -> ActorProcessState:
-    """Return an actor's node and process id according to Ray.
+    """Return an actor's node id and process id, and whether it is still starting, according to Ray.
 
     A dead actor counts as starting, because it is about to be restarted.
     """

@@ -58,7 +58,10 @@ async def _call_via_last_known_host_actor(
     *arguments: object,
     seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
 ) -> Any:
-    """Call a primary in the host actor that the catalogue last recorded for it. If it has moved, look it up."""
+    """Call a method of the primary `actor` inside `host`, the host actor in which it was last known to run.
+
+    If the primary no longer runs there, look up its location and call it again.
+    """
     try:
         return await route_calls_through_host(call, host)(actor, method, *arguments, seconds=seconds)
     except Unreachable as error:

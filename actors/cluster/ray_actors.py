@@ -181,10 +181,11 @@ class NamedActorSpec(NamedTuple):
 
 @cache
 def _subclass_with_process_setup(kind: type) -> type:
-    """Return a subclass of an actor class whose constructor first calls `prepare(name)` to set up the process.
+    """Return a subclass of the actor class `kind` that sets up its process before it initializes itself.
 
-    `prepare_actor_process` is a constructor argument, because other raylite releases unpickle the class too, and so it
-    must not refer to raylite's functions. See `compatibility`.
+    Its constructor takes a setup function and the actor's name, followed by the arguments of `kind`. The
+    function is passed in because other raylite releases unpickle the class too, so the class must not refer
+    to raylite's functions. See `compatibility`.
     """
     construct_base = cast("Any", kind).__init__
 

@@ -58,9 +58,10 @@ def env_vars_for_node_ip(ip: str) -> dict[str, str]:
 
 @contextmanager
 def make_ray_accept_node_ip(ip: str) -> Generator[None]:
-    """Make Ray accept `ip` for a node that this process starts or joins inside the block.
+    """Inside the `with` block, set Ray's single-node mode if `ip` is loopback, and otherwise multi-node mode.
 
-    The setting is undone afterwards, because the process may join a multi-node cluster later.
+    In multi-node mode, Ray would replace a loopback address with the machine's external address. The
+    setting is undone afterwards, because the process may join a multi-node cluster later.
     """
     variable = os.environ.get(_MULTI_NODE_ENV_VAR)
     os.environ.update(env_vars_for_node_ip(ip))
@@ -101,9 +102,10 @@ def _command_without_usage_stats(command: list[str]) -> list[str]:
 
 
 def _zero_pad_loopback_in_gcs_address(command: list[str]) -> list[str]:
-    """Return the raylet's command with a loopback `--gcs-address` spelled as `zero_pad_loopback_ip` spells it.
+    """Return the raylet's command line with 127.0.0.1 in `--gcs-address` spelled as 127.0.0.01.
 
-    `ray.init("auto")` reads the head's address from that command.
+    `ray.init("auto")` reads the head's address from that command line, and would replace the usual spelling
+    with the machine's external address. With TLS, the command is unchanged.
     """
     if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
         return command  # certificates name the usual spelling
@@ -124,7 +126,11 @@ def _add_dashboard_agent_port_flag(command: list[str]) -> list[str]:
 
 
 def patch_ray_process_commands() -> AbstractContextManager[None]:
-    """Adjust the commands of the dashboard and the raylet of a node that this process starts inside the block."""
+    """Return a context manager that rewrites the command lines of Ray processes that are started inside it.
+
+    The dashboard's usage statistics are disabled. The raylet gets its dashboard agent's port, and a
+    spelling of a loopback GCS address that drivers can join.
+    """
     return ray_private.patch_process_commands(
         dashboard=_command_without_usage_stats,
         raylet=lambda command: _add_dashboard_agent_port_flag(_zero_pad_loopback_in_gcs_address(command)),

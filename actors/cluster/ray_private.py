@@ -212,7 +212,7 @@ def reread_auth_token() -> None:
 
 
 def cluster_auth_token() -> str:
-    """Return the Ray cluster's token, or "" if authentication is off. A token file can exist in either case."""
+    """Return the Ray cluster's authentication token, or "" if authentication is off, even with a token file."""
     loader = _import_private_ray_module("ray._raylet").AuthenticationTokenLoader.instance()
     return str(loader.get_raw_token(ignore_auth_mode=False) or "")
 

@@ -26,14 +26,15 @@ from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
 def begin_recovery_from_cold_storage(
     directory: DataDirectory, address: str, disks: Iterable[DirectoryContents]
 ) -> SystemRecord:
-    """Begin to recover a system from the cold storage at `address`. Store and return its `SystemRecord`.
+    """Create and return the identity record of a raylite system that is recovered from cold storage.
 
-    A record that an earlier attempt left in `directory` or `disks` is reused. After an error, nothing was
+    `address` is the location of cold storage. The record is stored in the data directory `directory`. One
+    that an earlier attempt left there or on the nodes' `disks` is reused. After an error, nothing was
     changed. The store's errors propagate.
 
     Raises:
         NotAllowed: A data directory has files of a raylite system other than the one being recovered.
-        Corrupt: The store has no catalogue.
+        Corrupt: The store has no catalogue of databases.
     """
     held = (directory.read_contents(), *disks)
     begun = next((one.system_record for one in held if one.system_record and one.system_record.rebuilt), None)

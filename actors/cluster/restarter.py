@@ -126,7 +126,7 @@ RAY_RESTARTER_BACKEND: Final[RestarterBackend] = RayRestarterBackend()
 
 @lru_cache(maxsize=64)
 def _cached_ray_actor_class(kind: type) -> Any:
-    """Return the cached Ray actor class. Each `ray.remote` adds a copy to the GCS, which never deletes it."""
+    """Return `ray.remote(kind)`, cached because each call adds a copy of the class to the GCS for good."""
     return ray.remote(kind)
 
 
@@ -165,9 +165,12 @@ def is_restartable(name: str, actors: RestarterBackend = RAY_RESTARTER_BACKEND) 
 
 @dataclass(slots=True)
 class _WatchedProcess:
-    """The current process of an actor that the restarter watches.
+    """The current process of an actor that the restarter watches. The times come from `machine.boottime`.
 
-    `handle` is None if the process died before it was watched. The times come from `machine.boottime`.
+    Attributes:
+        handle: The actor's handle, or None if the process died before it was watched.
+        first_seen_alive_at: When the restarter first saw the process alive, or None.
+        restart_at: When the backoff after its failure ends, or None before a failure.
     """
 
     handle: Any
@@ -233,7 +236,10 @@ class Restarter:
                 one.first_seen_alive_at = now
 
     def _record_failure_and_get_backoff(self, name: str, *, is_first: bool) -> float:
-        """Count a failure of an actor, and return the delay of its restart in seconds."""
+        """Count a failure of an actor, and return the seconds to wait before its restart.
+
+        `is_first` resets the count of consecutive failures, so that the restart is immediate.
+        """
         earlier = 0 if is_first else self._failure_counts_by_actor.get(name, 0)
         self._failure_counts_by_actor[name] = earlier + 1
         return (
@@ -269,10 +275,10 @@ class Restarter:
             self._on_restart(name, cause, message)
 
     def _start_actor_from_pickled_args(self, name: str, recipe: bytes) -> Any:
-        """Start an actor from its pickled `ActorStartRecipe`. Return its handle, or None if none was started.
+        """Start an actor from its pickled class, options and arguments. Return its handle, or None on failure.
 
-        If the recipe does not work here, as a gateway's does not on a node without its packages, the error is
-        logged and the actor is not restarted.
+        Ray's errors propagate. Any other error is logged, and the actor is not restarted. For example, a
+        gateway cannot be unpickled on a node that lacks the gateway's packages.
         """
         try:
             return start_restartable_actor(cast("ActorStartRecipe", cloudpickle.loads(recipe)), self._backend)

@@ -23,16 +23,17 @@ def actor_placement_options(
 ) -> dict[str, Any]:
     """Return Ray scheduling options that confine an actor to the nodes that have a follower. Blocks.
 
-    Every restart reuses the options, even after some nodes were drained. The first choice is therefore a
-    single node, which also has the actor's files. No choice admits a node that joins later. If all named nodes are
-    gone, Ray gives the actor up, and raylite starts it again with new options.
+    The options name one preferred node, and then groups of fallback nodes. Every restart reuses them, even
+    after some nodes were drained, so the single preferred node keeps the actor with its files. Nodes that
+    join later are never used. If all named nodes are gone, Ray gives the actor up, and raylite starts it
+    again with new options.
 
     Args:
         region: The preferred region, or "".
-        avoid: A node to avoid.
-        strictly: Whether to prefer another region to the node `avoid`.
-        node: The node to use, if it has a follower and is not draining.
-        off_head: Whether to prefer workers to the head.
+        avoid: The id of a node to avoid.
+        strictly: Whether avoiding that node takes precedence over staying in `region`.
+        node: A node that overrides all other preferences, if it has a follower and is not draining.
+        off_head: Whether to prefer worker nodes to the head node.
         sites: Where the followers run, if the GCS does not have the registry's start arguments yet.
 
     Raises:
@@ -58,7 +59,10 @@ def actor_placement_options(
 
 
 def storage_nodes() -> list[Node]:
-    """Return the live nodes that have a follower, except draining and excluded ones if possible. Blocks."""
+    """Return the live nodes that have a follower, and are neither draining nor excluded by a label. Blocks.
+
+    If there are none, return the nodes on which raylite would start an actor instead.
+    """
     plan, alive = nodes.load_registry_start_args(), nodes.live_nodes()
     held = {site.node for site in plan.sites} if plan else set[str]()
     kept = [one for one in alive if one.id in held and one.suitability < NodeSuitability.EXCLUDED]
@@ -66,7 +70,7 @@ def storage_nodes() -> list[Node]:
 
 
 def no_usable_node_error() -> Unreachable:
-    """Return the error for a cluster whose live nodes are all excluded or draining."""
+    """Return the error for a cluster in which every live node is draining or is excluded by storage labels."""
     return Unreachable(
         "the Ray cluster",
         "the cluster has no live node that raylite may use",

@@ -132,13 +132,14 @@ def assign_followers_at_startup(
 def scan_disks_at_startup(
     data_dir: str, failed: dict[str, str]
 ) -> tuple[list[Node], dict[str, DirectoryContents]]:
-    """Scan the live nodes' data directories at startup. Return the nodes to consider, and the contents by node id.
+    """Scan the live nodes' data directories. Return the nodes, and the directories' contents by node id.
 
-    Any node may have a journal, so unusable nodes are scanned too. A failure on such a node cannot prevent the start,
-    because raylite need not be installed there. See `nodes.run_on_nodes` for `failed`.
+    Nodes on which raylite may not place followers are scanned too, because any node may have a follower's
+    log files. If the scan of such a node fails, the node is left out, because raylite need not be installed
+    there. The reasons for other nodes' failures are added to `failed`, by node id.
 
     Raises:
-        UnsupportedVersion: A node that raylite may take has another version of raylite, or data of an unknown format.
+        UnsupportedVersion: A usable node has another version of raylite, or data of an unknown format.
     """
     alive = nodes.live_nodes()
     usable = nodes_eligible_for_followers(alive)
@@ -240,11 +241,14 @@ def scan_disks_and_start_followers(
     spare: bool,
     scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
 ) -> DiskScanResult:
-    """Scan the nodes' disks, and start the followers whose journals are found there but that `sites` lacks.
+    """Scan the nodes' disks for followers' log files, and start the followers that are new or have moved.
 
-    Also start new followers where raylite needs more. A scan runs a task on the node, which resets the autoscaler's
-    idle timer, so as few nodes as possible are scanned. The sites in the stored `RegistryStartArguments` are added to
-    `sites`, because a restarted registry has only the arguments of its first start.
+    Return all followers' locations and the problems found. A scan runs a task on the node, which resets the
+    autoscaler's idle timer, so as few nodes as possible are scanned.
+
+    `sites` holds the followers' known locations. Those in the GCS take precedence, because a restarted
+    registry has only the arguments of its first start. With `spare`, new followers replace missing ones.
+    `scope` says which nodes without a follower to scan or add.
     """
     plan = nodes.load_registry_start_args()
     assert plan is not None, "a registry is started with a plan"

@@ -107,7 +107,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
         return bool(address) and plain(address) in (plain(self.address), plain(self.dashboard))
 
     def live_processes(self) -> list[int]:
-        """Return the ids of the recorded processes that still run, and of Ray's daemons in their sessions."""
+        """Return the ids of the running processes that `raylite up` started, including the Ray daemons."""
         started = (
             one
             for one in processes.running_processes()
@@ -238,7 +238,10 @@ def _connect(address: str, options: dict[str, Any]) -> None:
 
 
 def _first_line_of_error(error: Exception) -> str:
-    """Return the first line of Ray's message, without a last sentence that only introduces the following lines."""
+    """Return the first line of an error's message. If it ends with a colon, drop its last sentence.
+
+    If that would leave nothing, return the whole message on one line.
+    """
     message = str(error).strip() or repr(error)
     line = message.splitlines()[0].rstrip()
     if not line.endswith(":"):
@@ -260,7 +263,7 @@ def join(cluster: ClusterFile) -> None:
 
 
 def disconnect_from_ray() -> None:
-    """Disconnect this process from Ray, which also stops an embedded node."""
+    """Disconnect this process from Ray, which also stops a Ray node that this process started."""
     nodes.disconnect()
 
 
@@ -384,7 +387,8 @@ def recover_system_from_cold_storage(
     """Start a system that continues from the cold storage of a system whose disks are lost.
 
     If `discarded` is a system's id, that system's files on the nodes are moved aside first. Raises `NotAllowed` if the
-    nodes have any other system's files, and the errors of `start_system` and `recovery.begin_recovery_from_cold_storage`.
+    nodes have any other system's files, and the errors of `start_system` and
+    `recovery.begin_recovery_from_cold_storage`.
     """
     live, held = read_data_directories(directory, virtual, needs_all=bool(discarded))
     if discarded:
@@ -421,12 +425,13 @@ def fetch_recovery_report(settings: Settings) -> tuple[RecoveryReport, list[str]
 def read_data_directories(
     directory: DataDirectory, virtual: Sequence[str], *, needs_all: bool = False
 ) -> tuple[list[Node], dict[str, DirectoryContents]]:
-    """Return the nodes that reported their data directories, and the contents by node id.
+    """Scan the nodes' data directories. Return the nodes that responded, and the contents by node id.
 
-    With virtual regions, the result has this node only.
+    If `virtual` names regions to simulate on this node, the result has this node only.
 
     Raises:
-        Unreachable: A disk failed or a node did not respond, and either no disk has a system or `needs_all` is set.
+        Unreachable: A node's directory could not be read. This is tolerated if another directory shows
+            that the raylite system already exists, unless `needs_all` is set.
         UnsupportedVersion: A usable node has another version of raylite, or data of an unknown format.
     """
     own = directory.read_contents()
@@ -505,10 +510,11 @@ def _choose_first_registry_members(
 
 
 def _bootstrap_registry_log(record: SystemRecord, members: Members, started: Mapping[str, Any]) -> None:
-    """Bootstrap the catalogue's log on its first members.
+    """Send the initial membership of the catalogue's log to the followers in `members`.
 
-    Every start does this, because an earlier start may have been interrupted. A follower that has the log already keeps
-    its members. Raises `Unreachable` if no quorum accepts the request and no follower has any entry.
+    Every start does this, because an earlier start may have been interrupted. A follower whose log already
+    has a membership keeps it. Raises `Unreachable` if no quorum accepts the request and no follower has any
+    entry.
     """
     base = log_start_after_recovery(record.rebuilt, members) if record.rebuilt else None
     requests = {

@@ -124,10 +124,13 @@ class ArchiveJobRunner:
         return machine.token_hex(8)
 
     async def run_in_thread(self, job: Callable[[], ResultT]) -> ResultT:
-        """Run `job` in a thread. Raise `Unreachable` if the access is fenced before the job's last request.
+        """Run the blocking cold storage job `job` in a thread, and return its result.
 
-        A store can hang, so a cancelled caller does not wait for the thread. The job must therefore borrow no
-        descriptor or connection. In the primary's directory it may use only a scratch folder with a random name.
+        Raises `Unreachable` if access to the archive is revoked before the job has sent all its requests.
+
+        A store can hang, so a cancelled caller does not wait for the thread. The job must therefore not use the
+        caller's file descriptors or connections. In the primary's directory it may use only a scratch folder
+        with a random name.
         """
 
         def checked() -> ResultT:

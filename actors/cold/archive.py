@@ -77,7 +77,10 @@ class ArchiveState(msgspec.Struct, frozen=True):
         least_bytes: int = MIN_LOG_BYTES_BEFORE_SNAPSHOT,
         most_segments: int = LOG_SEGMENTS_BEFORE_SNAPSHOT,
     ) -> bool:
-        """Return whether the log after the last snapshot is larger than that snapshot, or has too many segments."""
+        """Return whether the log after the last snapshot has grown enough to take a new snapshot.
+
+        It has if it exceeds `most_segments` segments, or is larger than both that snapshot and `least_bytes`.
+        """
         segments = len(self.segment_chain.ranges) + sum(
             len(one.segment_names) for one in self.manifest.ancestor_log_ranges
         )
@@ -140,9 +143,10 @@ class Archive:
     def upload_snapshot(
         self, source: PageSource, snapshot_upload: SnapshotUpload, corrupt: Collection[str] = ()
     ) -> Manifest:
-        """Archive a snapshot of `source`. Snapshot chunks named in `corrupt` are uploaded again instead of reused.
+        """Upload a snapshot of the database pages in `source`, and return its manifest.
 
-        Raises `BookmarkError` unless the archived log leads to the source's entry, because a snapshot that is
+        Unchanged chunks of the previous snapshot are reused, except for those named in `corrupt`. Raises
+        `BookmarkError` unless the archived log reaches the snapshot's log position, because a snapshot that is
         ahead of the log would leave a gap before it.
         """
         newest = next(self._read_manifests((), {}), None)
@@ -194,10 +198,10 @@ class Archive:
                 corrupt[error.where] = error.summary
 
     def plan_restore(self, goal: Bookmark, without: Collection[str] = ()) -> RestorePlan:
-        """Plan a restore to the complete entry `goal` that uses none of the objects in `without`.
+        """Choose the snapshot and log segments from which to restore the database to the log entry `goal`.
 
-        Raises `BookmarkError` if the archive does not lead to `goal`, and `Corrupt` if it does so only
-        through excluded or unreadable objects.
+        Objects named in `without` are not used. If `goal` cannot be reached, raise `Corrupt` if any object was
+        excluded or any manifest is unreadable, and otherwise `BookmarkError`.
         """
         if goal.history != initial_bookmark(self.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
@@ -304,7 +308,8 @@ class Archive:
     ) -> Iterator[Manifest]:
         """Yield the readable snapshot manifests at or before the log entry `until`, newest first.
 
-        A manifest that lists an object named in `excluded` is skipped.
+        A manifest that lists an object named in `excluded` is skipped. The errors of unreadable manifests are
+        added to `problems`, by object name.
         """
         for name, _ in reversed(self.list_snapshots()):
             if until and name.end_position_sort_key > (until.epoch, until.sequence, True):

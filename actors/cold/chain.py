@@ -97,9 +97,10 @@ class SegmentChainFinder:
         return chain if reached_goal else None
 
     def _search_depth_first(self, start: Bookmark, goal: Bookmark | None) -> tuple[SegmentChain, bool]:
-        """Search the log segments depth first for an unbroken sequence. Return the best and whether it ends at `goal`.
+        """Search for an unbroken sequence of log segments from `start`. Return it, and whether it ends at `goal`.
 
-        Each position is visited once, because all chains that lead to a position hold the same log.
+        If none reaches `goal`, return the one that extends furthest. Each position is visited once, because all
+        sequences that lead to a position hold the same log.
         """
         range_to: dict[bytes, LogRangeInSegment | None] = {start.digest: None}
         best, end_position_sort_key = start, (start.epoch, start.sequence, True)
@@ -121,7 +122,10 @@ class SegmentChainFinder:
     def _segment_ranges_starting_at(
         self, position: Bookmark, goal: Bookmark | None
     ) -> list[tuple[LogRangeInSegment, LogPositionSortKey]]:
-        """Return the segment ranges that start at `position` and do not pass `goal`, ordered by end position."""
+        """Return the parts of log segments that continue the log from `position` without passing `goal`.
+
+        Each is paired with the sort key of its end position, and they are sorted by that key.
+        """
         limit = (goal.epoch, goal.sequence, True) if goal else None
         ranges: list[tuple[LogRangeInSegment, LogPositionSortKey]] = []
         for name in self._segments_covering_position(position):

@@ -60,12 +60,14 @@ class Fsyncer:
 
 
 class FolderStore(StoreWithTimeouts):
-    """A `Store` in a local folder, which is created if necessary.
+    """A `Store` that keeps each object as a file in a local folder, which is created if necessary.
 
-    If the fsync of a folder fails, the new object is removed again, so that nothing depends on an object that
-    may not be durable. Once the store has seen a system's marker, it refuses to read or write a folder
-    without that marker. The mount point of an unmounted disk is an empty folder, in which all data would
-    appear to be lost.
+    If the fsync of a folder fails, the new object is removed again, so that nothing depends on an object
+    that may not be durable.
+
+    Once the store has seen the marker file that names its owner, every request fails if that file is
+    missing or has changed. Otherwise the empty mount point of an unmounted disk would look like a store
+    that has lost all data.
     """
 
     def __init__(

@@ -30,15 +30,15 @@ MAGIC: Final = b"RLCM"
 
 
 class SnapshotState(msgspec.Struct, frozen=True, array_like=True):
-    """All of a database's state at a complete log entry, except for its pages.
+    """A database's metadata at the log entry `bookmark`: everything in a snapshot except the pages.
 
     Attributes:
-        time_us: The entry's timestamp.
-        page_count: The size of the database.
-        epoch_starts: Ascending pairs of an epoch and the sequence number of its first entry.
+        time_us: The entry's timestamp, in microseconds since 1970.
+        page_count: The size of the database in pages.
+        epoch_starts: Ascending pairs of an epoch (Raft term) and the sequence number of its first entry.
         members: The newest membership in the log, or None if the log has none yet.
-        encoded_idempotency_keys: The encoded table of idempotency keys. If it is empty, all keys up to this entry are
-            forgotten.
+        encoded_idempotency_keys: The encoded table of idempotency keys. If it is empty, all keys up to
+            this entry count as evicted.
     """
 
     database_id: str

@@ -46,7 +46,7 @@ def log_folder(database_id: str) -> str:
 
 
 def recovery_staging_folder(database_id: str) -> str:
-    """Return the staging folder for log segments that a recovery found on followers. See `RecoveryStagingStore`."""
+    """Return the folder that holds log segments copied from followers until a recovery publishes them."""
     return f"{archive_folder(database_id)}/rescued"
 
 
@@ -92,9 +92,9 @@ def parse_retention_timestamp_name(name: str) -> float:
 
 
 def name_prefix_for_log_position(position: Bookmark) -> str:
-    """Return the key after which to list a folder, to skip the segments or snapshots that end before a log entry.
+    """Return the prefix of segment and snapshot names that encodes this position's epoch and sequence number.
 
-    The key sorts just before the names of all objects that end at or after the position's entry.
+    A listing that starts after this prefix skips the objects that end before that log entry.
     """
     return str(position)[: len("EEEEEEEE-SSSSSSSS-ssssssss")]
 

@@ -67,7 +67,7 @@ It stays far below its maximum size, because its callers run in smaller pools.
 
 
 class StoreWithTimeouts(Store):
-    """The base class of stores whose calls run on pooled threads. `seconds` is the deadline of one call."""
+    """The base class of object stores that run each request on a thread, with a timeout of `seconds`."""
 
     def __init__(self, address: str, seconds: float) -> None:
         self._address, self._timeout_seconds = address, seconds
@@ -296,7 +296,7 @@ class TimeoutCallRunner:
         return running.result()
 
     def _abandon_call(self, running: BackgroundCall[ResultT]) -> bool:
-        """Count a call that missed its deadline as hanging. Return False if it has just finished."""
+        """Count a call that missed its deadline as hanging, and return True. Return False if it has finished."""
         with self._lock:
             if running.done_event.is_set():
                 return False

@@ -26,35 +26,45 @@ _MAX_RESTORE_CHECK_SLOT_SECONDS: Final = 3600.0
 
 
 def create_upload_executor() -> ConcurrencyLimitedExecutor:
-    """Return an executor with a limited share of threads, for one database's uploads."""
+    """Return an executor for one database's uploads, limited to a share of a process-wide thread pool."""
     return ConcurrencyLimitedExecutor(_UPLOAD_EXECUTOR)
 
 
 def create_restore_executor() -> ConcurrencyLimitedExecutor:
-    """Return an executor with a limited share of the process's threads, for the downloads of a starting actor."""
+    """Return an executor with which a starting actor downloads its database from cold storage.
+
+    It is limited to a share of a process-wide thread pool.
+    """
     return ConcurrencyLimitedExecutor(_RESTORE_EXECUTOR)
 
 
 def create_archive_read_executor() -> ConcurrencyLimitedExecutor:
-    """Return an executor with a limited share of threads, for one database's time travel and forks."""
+    """Return an executor for one database's time travel and forks. It uses up to 2 threads of a shared pool."""
     return ConcurrencyLimitedExecutor(_TIME_TRAVEL_AND_FORK_EXECUTOR, 2)
 
 
 def create_historical_query_executor() -> ConcurrencyLimitedExecutor:
-    """Return an executor with a limited share of threads, for one database's slow historical queries and checks."""
+    """Return an executor for slow queries and checks on one database's past states.
+
+    It uses up to 8 threads of a process-wide pool.
+    """
     return ConcurrencyLimitedExecutor(_HISTORICAL_QUERY_EXECUTOR, 8)
 
 
 def create_maintenance_executor() -> ConcurrencyLimitedExecutor:
-    """Return an executor with a limited share of threads, for one database's snapshots and retention."""
+    """Return an executor for taking one database's snapshots and deleting its expired history.
+
+    It is limited to a share of a process-wide thread pool.
+    """
     return ConcurrencyLimitedExecutor(_SNAPSHOT_AND_RETENTION_EXECUTOR)
 
 
 @contextlib.asynccontextmanager
 async def acquire_restore_check_slot() -> AsyncGenerator[None]:
-    """Hold one of the process's slots for test restores during an `async with` block, waiting until one is free.
+    """Wait for a slot to run a restore check (a trial restore from cold storage), and hold it in the block.
 
-    Each slot is a blocked thread of a small pool, so the limit applies across all event loops.
+    The slots limit how many checks a process runs at once. Each is a blocked thread of a small pool, so the
+    limit applies across all event loops.
     """
     loop, granted, finished = asyncio.get_running_loop(), asyncio.Event(), machine.current_machine.new_event()
 

@@ -173,7 +173,10 @@ def log_start_after_recovery(rebuilt: RecoveryPoint, members: Members) -> LogBas
 
 
 def read_archived_history(archive: Archive) -> LogHistory | None:
-    """Return the archived log's newest position and epoch table, or None if the archive is empty or corrupt."""
+    """Return the archived log's last position and where each of its epochs starts.
+
+    Return None if the archive is empty or corrupt.
+    """
     try:
         archive_state = archive.inspect()
         return (

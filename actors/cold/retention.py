@@ -53,10 +53,13 @@ class RetentionResult(msgspec.Struct, frozen=True):
 
 
 class RetentionPass:
-    """Deletes the expired history of one database.
+    """Deletes one database's expired snapshots and log segments from cold storage.
 
-    Every entry stays restorable for `seconds`. `clock` returns seconds since 1970. `checked` names the
-    snapshot that was last verified in full, which is slow and therefore not repeated.
+    Args:
+        archive: The database's objects in cold storage.
+        clock: Returns seconds since 1970.
+        seconds: The retention period, for which every log entry stays restorable.
+        checked: A snapshot that an earlier pass verified in full. That is slow, so it is not repeated.
     """
 
     def __init__(
@@ -117,7 +120,10 @@ class RetentionPass:
     def _find_oldest_snapshot_to_keep(
         self, archive_state: ArchiveState | None, horizon: float
     ) -> Manifest | None:
-        """Return the newest snapshot written no later than `horizon` after which the archived log has no gap."""
+        """Return the snapshot before which history may be deleted, or None if there is none.
+
+        It is the newest one that was written by the Unix time `horizon` and is followed by a log without gaps.
+        """
         for name, one in reversed(self._archive.list_snapshots()):
             if archive_state is None or one.modified_at > horizon:
                 continue
@@ -174,9 +180,10 @@ class RetentionPass:
         return len(unneeded)
 
     def _expired_segments(self, base: Manifest | None, horizon: float) -> list[ObjectInfo]:
-        """Return the log segments written no later than `horizon` that precede every remaining snapshot.
+        """Return the log segments written by the Unix time `horizon` that precede every remaining snapshot.
 
-        A recently written snapshot of an old entry counts too, so the log after it is kept.
+        The log after a snapshot is kept even if that snapshot was only recently taken of an old entry. The
+        result is empty if `base`, the snapshot from which history is kept, is None.
         """
         if base is None:
             return []
@@ -236,7 +243,10 @@ def verify_snapshot_objects(archive: Archive, manifest: Manifest) -> None:
 def _is_object_before_log_position(
     name: SnapshotName | SegmentName, end_position_sort_key: LogPositionSortKey
 ) -> bool:
-    """Return whether a segment ends at or before `end_position_sort_key`, or a snapshot is strictly before it."""
+    """Return whether a snapshot or log segment precedes the log position with this sort key.
+
+    A segment that ends exactly at the position precedes it. A snapshot at the position does not.
+    """
     return (
         name.end_position_sort_key < end_position_sort_key
         if isinstance(name, SnapshotName)
@@ -312,8 +322,9 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
 def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set[str]:
     """Return the ids of forks that have objects in cold storage but are not among the `known` databases.
 
-    Only forks of `known` databases are found, and only those that are too old to be still starting. Also
-    deletes each old `ForkRetentionPin` whose fork has no objects.
+    Forks are found by the pin objects that they wrote in the archives of `known` databases. Pins within the
+    grace period are skipped, because their forks may still be starting. An older pin whose fork has no
+    objects is deleted. `now` is the store's time.
     """
     found: set[str] = set()
     for pin in (pin for one in known for pin in list_fork_retention_pins(store, one)):

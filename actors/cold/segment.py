@@ -164,9 +164,10 @@ def decode_index(data: bytes, where: str) -> tuple[SegmentIndex, int]:
 def decode_log_chunks(
     index: SegmentIndex, first: int, end: int, frames: Sequence[bytes], where: str
 ) -> Iterator[bytes]:
-    """Yield a segment's log chunks from index `first` up to but excluding `end`, verified by the running digest.
+    """Yield a segment's encoded log chunks from number `first` up to but excluding `end`.
 
-    `frames` starts with the zstd frame that holds the first of them. Raises `Corrupt` for any corruption.
+    `frames` holds the segment's zstd frames, starting with the one that contains chunk `first`. Raises
+    `Corrupt`, naming the object `where`, if a checksum or a chunk's digest does not match `index`.
     """
     base = index.log_chunks[first].block_index
     position = index.log_chunks[first - 1].position if first else index.after_position
@@ -239,7 +240,7 @@ def _has_consecutive_chunks(index: SegmentIndex) -> bool:
 
 
 def _has_valid_offsets_and_sizes(index: SegmentIndex) -> bool:
-    """Return whether the index's blocks are adjacent, and its log chunks fill them exactly."""
+    """Return whether a segment's compressed blocks, and the log chunks in each, have no gaps or overlaps."""
     offset = 0
     for one in index.blocks:
         if (

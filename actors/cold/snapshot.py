@@ -67,9 +67,11 @@ class EmptyDatabasePageSource(msgspec.Struct, frozen=True):
 
 
 class SnapshotUpload(msgspec.Struct, frozen=True):
-    """One attempt to upload a snapshot.
+    """The id and clock of one attempt to upload a snapshot.
 
-    `upload_id` is 16 fresh random hexadecimal digits, and `clock` is monotonic.
+    Attributes:
+        upload_id: 16 fresh random hexadecimal digits, which become part of the new chunks' object names.
+        clock: Returns monotonic seconds, for the upload's timeout.
     """
 
     upload_id: str

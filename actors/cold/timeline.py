@@ -101,11 +101,11 @@ def _find_chain_from_snapshot(archive: Archive, name: SnapshotName, end: Bookmar
 def _find_restore_point_in_chain(
     archive: Archive, name: SnapshotName, chain: SegmentChain, time_us: int
 ) -> RestorePoint | None:
-    """Return the newest entry at or before `time_us`, from a snapshot and the chain that follows it.
+    """Return the newest log entry at or before `time_us` in the snapshot `name` or the segments after it.
 
-    Returns None for a time before the database's first entry, when the database did not exist. Timestamps
-    decrease where a clock was set back, but never within a segment, and a segment's last timestamp reveals
-    the decrease. See `chunks_before_clock_regression`.
+    Returns None for a time before the database's first entry, when the database did not exist. A clock that
+    was set back makes timestamps decrease, but only between segments. The timestamps in the segments' names
+    therefore show where to search. See `chunks_before_clock_regression`.
     """
     ended = [
         n
@@ -119,7 +119,10 @@ def _find_restore_point_in_chain(
 
 
 def _oldest_restore_point(archive: Archive, name: SnapshotName, chain: SegmentChain) -> RestorePoint:
-    """Return the snapshot's entry, or the database's first entry if the snapshot is of the empty database."""
+    """Return the oldest log entry that can be restored from the snapshot `name` and the segments after it.
+
+    That is the snapshot's own entry or, for the initial empty snapshot, the database's first entry.
+    """
     if not name.bookmark.sequence:
         for segment_range in chain.ranges:
             for indexed in archive.segment_reader.read_index(segment_range.segment).log_chunks:

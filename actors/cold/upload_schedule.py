@@ -128,11 +128,13 @@ class UploadSchedule:
         )
 
     def on_archive_inspected(self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
-        """Record that the log is archived up to the complete entry `archived`, and up to `end` within the next entry.
+        """Record where the log in cold storage was found to end.
 
-        `waiting_bytes` is the size of the committed log after that, or 0 if it is unknown. While bytes are
-        waiting, the count of failures is kept, because a store that can be listed may still reject every
-        upload.
+        `archived` is its last complete entry. `end` is its last chunk, which is later if a large entry is
+        partly uploaded. `waiting_bytes` is the size of the committed log still to upload, or 0 if unknown.
+
+        The count of failures is reset only if nothing awaits upload, because a store that can be listed may
+        still reject every upload.
         """
         self._is_attempt_running, self._retry_at = False, 0.0
         self.archived_position, self._last_archived_chunk_position = archived, end

@@ -27,7 +27,7 @@ from raylite.policies.errors import Corrupt, Error, Unreachable
 from raylite.policies.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
 
 ResultT = TypeVar("ResultT")
-_UPLOAD_FAILURE_MESSAGE_PREFIX = "uploads to cold storage are failing: "
+_UPLOAD_ERROR_PREFIX = "uploads to cold storage are failing: "
 _ARCHIVE_INSPECTION_TTL_SECONDS = 1.0
 """How long an inspection of the archive stays valid. An upload within this time does not list the archive."""
 
@@ -51,7 +51,10 @@ class CommittedLogSource(Protocol):
         ...
 
     async def contains_position(self, position: Bookmark) -> bool:
-        """Return whether the entry at `position` belongs to this log's history, as far as that can still be checked."""
+        """Return whether the entry at `position` is in this log rather than in one that has diverged from it.
+
+        The check is only as exact as the metadata that is still kept for that entry.
+        """
         ...
 
 
@@ -146,10 +149,10 @@ class Uploader:
         return msgspec.structs.replace(state, failure_reason=problem)
 
     async def archive_matches_own_log(self, archive_state: ArchiveState | None) -> bool:
-        """Return whether this primary may add to the archive or delete from it. Call this before doing either.
+        """Return whether the archive's newest entry, if it has any, is in this primary's log.
 
-        It may not if the archive's newest entry is missing from this primary's log. That entry is then recorded
-        in `conflicting_archived_position`.
+        Call this before adding to the archive or deleting from it, and do neither if the result is False. The
+        entry is then recorded in `conflicting_archived_position`.
         """
         ends = [archive_state.newest_restore_point.bookmark] if archive_state else []
         if archive_state is None or archive_state.first_segment_after_gap:
@@ -162,7 +165,10 @@ class Uploader:
         return self.conflicting_archived_position is None
 
     def resume(self) -> None:
-        """Resume uploads at once, after a snapshot of this database has become the archive's newest state."""
+        """Forget any conflict between the archive and this database's log, and retry uploads at once.
+
+        Call this after uploading a snapshot of this database that is newer than all else in the archive.
+        """
         self.conflicting_archived_position = None
         self.schedule.force_archive_inspection()
         self._wake_event.set()
@@ -191,9 +197,7 @@ class Uploader:
             if left <= 0 or self.conflicting_archived_position is not None:
                 what = f"cold storage {self._archive.store.address}"
                 cause = (
-                    self.state()
-                    .failure_reason.removeprefix(_UPLOAD_FAILURE_MESSAGE_PREFIX)
-                    .removeprefix(f"{what}: ")
+                    self.state().failure_reason.removeprefix(_UPLOAD_ERROR_PREFIX).removeprefix(f"{what}: ")
                 )
                 problem = "the latest writes have not been uploaded yet" + (f" ({cause})" if cause else "")
                 advice = (
@@ -253,7 +257,7 @@ class Uploader:
                 self.archive_watcher.on_segment_added()
         except Error as error:
             is_unarchived = self.schedule.archived_position is None
-            return f"{_UPLOAD_FAILURE_MESSAGE_PREFIX}{describe_error_for_status(error) if is_unarchived else error.summary}"
+            return f"{_UPLOAD_ERROR_PREFIX}{describe_error_for_status(error) if is_unarchived else error.summary}"
         return ""
 
     def _has_other_uploader(self, end: Bookmark) -> bool:
@@ -275,9 +279,10 @@ class Uploader:
             self.archive_watcher.on_archive_inspected(found)
 
     def _find_archived_log_end(self, archive_state: ArchiveState | None) -> tuple[Bookmark, Bookmark]:
-        """Return the last complete archived entry and the archived log's end, which may be inside a large entry.
+        """Return the positions of the last complete entry and of the last log chunk in cold storage.
 
-        An empty archive is bootstrapped first.
+        They differ if a large entry is partly uploaded. If the archive is empty, the snapshot of the empty
+        database is uploaded first.
         """
         if archive_state is not None:
             self._last_archived_timestamp_us = archive_state.last_timestamp_us
@@ -326,10 +331,10 @@ class Uploader:
         return chunks, self._archive.append_segment(after, chunks)
 
     async def _read_log_chunks(self, action: UploadSegmentAction) -> tuple[list[bytes], bool]:
-        """Return the log chunks for one segment, and whether they include all that was committed at the start.
+        """Read the log chunks for the next segment. Return them, and whether they reach the commit position.
 
-        Reading stops at the entry that was newest at the start, because writes may never pause, and the
-        chunks already read would wait meanwhile.
+        That position is fixed when the call begins. Otherwise continuous writes would delay the upload of the
+        chunks that are already read.
         """
         chunks: list[bytes] = []
         position, size, end = action.after_position, 0, self._committed_log.newest_position()

@@ -85,7 +85,10 @@ class PeerCatchUp:
         return [FetchChunksFromFollower(peer.id, source, after)]
 
     def start_fetches_for_lagging_peers(self, now: float) -> list[FetchChunksFromFollower]:
-        """Start a catch-up for each streaming peer whose next chunk was evicted from the leader's in-memory window."""
+        """Return effects that fetch from a follower the log chunks that peers need but the leader has evicted.
+
+        Only peers to which the leader is currently streaming its log are considered.
+        """
         behind = [
             peer
             for peer in self._peers.values()
@@ -166,9 +169,10 @@ class PeerCatchUp:
         return min(whole, committed, key=lambda position: position.sequence)
 
     def _choose_source_follower(self, peer: PeerProgress, after: Bookmark) -> Member | None:
-        """Return a follower from which to read the chunks that `peer` lacks, or None if there is none.
+        """Return a follower from which to read the log chunks that `peer` lacks, or None if there is none.
 
-        Its log must match the leader's up to the leader's in-memory window, and up to `after` if that is later.
+        The follower must have acknowledged both the position `after` and every chunk that the leader no longer
+        keeps in memory.
         """
         needed = max(
             self._chunk_window.first_ordinal, self._chunk_window.chunk_ordinal_after_position(after) or 0

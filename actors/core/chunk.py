@@ -40,15 +40,15 @@ _ENTRY_KINDS_BY_NUMBER = {int(kind): kind for kind in EntryKind}
 
 
 class ChunkHeader(msgspec.Struct, frozen=True):
-    """The header of a log chunk.
+    """The header of a log chunk, which is a log entry or one part of a large one.
 
     Attributes:
         index_in_entry: The index of the chunk within its entry.
-        unix_time_us: Unix time. It decreases along a log only where the leader's clock was set back.
+        unix_time_us: The entry's timestamp. It decreases along a log only where a clock was set back.
         page_size: Bytes per page.
         database_page_count: The size of the database after the entry.
-        members_or_write_outcomes: For MEMBERS, the encoded members. For EMPTY and the last chunk of a WRITE, the
-            idempotency keys and results of the entry's writes.
+        members_or_write_outcomes: In a MEMBERS entry, the encoded membership. In an EMPTY entry and the
+            last chunk of a WRITE entry, the idempotency keys and results of the entry's writes.
     """
 
     kind: EntryKind

@@ -39,7 +39,8 @@ class WalChunk(msgspec.Struct, frozen=True):
 class NewlyWrittenChunk(Chunk, frozen=True, kw_only=True):
     """A log chunk that the leader has just created, with the source of its data.
 
-    `encoded_bytes_or_wal_chunk` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
+    `encoded_bytes_or_wal_chunk` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames
+    in the WAL.
     """
 
     encoded_bytes_or_wal_chunk: bytes | WalChunk
@@ -48,7 +49,8 @@ class NewlyWrittenChunk(Chunk, frozen=True, kw_only=True):
 class LogEntryWriter:
     """Creates the log entries of the leader of `epoch`. Only one thread may write.
 
-    `clock_us` returns Unix time. Timestamps never decrease unless that clock is set back, which shows that the
+    The first new entry follows the entry `tail`, whose timestamp is `tail_time_us`. `clock_us` returns Unix
+    time in microseconds. Timestamps never decrease unless that clock is set back, which shows that the
     earlier timestamps were wrong.
 
     Attributes:

@@ -133,9 +133,10 @@ class FollowerLog:
         return self.epoch_promise_and_lease.lease_seconds_left(now)
 
     def seconds_since_lease_expired(self, now: float) -> float:
-        """Return the seconds since an unreleased lease expired, or 0. Leases from before a restart do not count.
+        """Return the seconds since the leader let its lease expire, which suggests that it has failed.
 
-        The result is always 0 if the leader sends no periodic heartbeats, because its silence is normal.
+        Return 0 if the lease is valid, was released, or predates this follower's restart. Also return 0 if the
+        leader sends no periodic heartbeats, because its silence is normal.
         """
         return (
             0.0
@@ -149,9 +150,10 @@ class FollowerLog:
         return self.seconds_since_lease_expired(math.inf) > 0
 
     def leaderless_seconds(self, now: float) -> float:
-        """Return for how many seconds this log has had no leader.
+        """Return for how many seconds this log has had no leader. The result is negative during a lease.
 
-        The time counts from the expiry of the last lease or the arrival of the last `Join`, whichever is later.
+        The time counts from the expiry of the last lease or from the last request to create the log (`Join`),
+        whichever is later.
         """
         return now - max(self.epoch_promise_and_lease.lease_expires_at, self._last_join_request_at)
 
@@ -208,11 +210,17 @@ class FollowerLog:
 
     @property
     def has_promise_awaiting_lease_expiry(self) -> bool:
-        """Whether a promise request is waiting for the lease to expire. Only then does `tick` have work to do."""
+        """Whether a candidate's request to promise its epoch waits for the current leader's lease to expire.
+
+        Only then does `tick` have work to do.
+        """
         return bool(self.epoch_promise_and_lease.requests_awaiting_lease_expiry)
 
     def tick(self, now: float) -> list[Effect]:
-        """Answer the deferred promise requests if the lease has expired. Call this at least ten times per lease."""
+        """Answer the candidates whose promise requests waited for the leader's lease, if it has now expired.
+
+        Call this at least ten times per lease duration.
+        """
         return [
             effect
             for request in self.epoch_promise_and_lease.pop_requests_if_lease_expired(now)
@@ -261,9 +269,10 @@ class FollowerLog:
         return [StoreLogDiscarded()]
 
     def _handle_bootstrap(self, message: m.Bootstrap, to: object) -> list[Effect]:
-        """Set the log's initial membership.
+        """Set the log's initial membership, and return the effects that store it and reply.
 
-        If the log starts after an existing entry, also promise that entry's epoch.
+        The log of a fork or of a recovered database starts after the entry `message.base`. The follower then
+        also promises to reject epochs below that entry's.
         """
         followed = self._promise_epoch_if_higher(message.base.position.epoch) if message.base else []
         changes = self.stored_log.bootstrap(message.members, message.base)
@@ -439,10 +448,11 @@ class PendingEpochPromiseRequest(msgspec.Struct, frozen=True):
 
 
 class EpochPromiseAndLease:
-    """The epoch that a follower has promised for one database, and the lease that it has granted.
+    """A follower's promised epoch (Raft term) for one database, and the leader lease that it has granted.
 
-    `promised_epoch` never decreases. No promise is granted while a primary with another data directory holds a valid
-    lease: such requests stay in `requests_awaiting_lease_expiry` until the lease expires.
+    `promised_epoch` never decreases. While the lease is valid, candidates' requests for a higher epoch wait
+    in `requests_awaiting_lease_expiry`. A candidate that has locked the lease holder's own data directory
+    need not wait, because the lock shows that the holder has stopped.
     """
 
     def __init__(
@@ -468,9 +478,10 @@ class EpochPromiseAndLease:
         return [StorePromisedEpoch(epoch)]
 
     def defer_request_if_lease_held(self, request: PendingEpochPromiseRequest, now: float) -> bool:
-        """Defer a promise request and return True if a primary with another data directory holds a valid lease.
+        """Queue a candidate's promise request if another primary holds a valid lease. Return whether it is queued.
 
-        The request replaces an earlier deferred request from the same directory.
+        Primaries are identified by the data directory that they have locked. The request replaces an earlier
+        queued one with the same directory.
         """
         directory = request.message.directory
         if now >= self._lease.expires_at or directory == self._lease.leader_data_directory_id:
@@ -518,5 +529,8 @@ class EpochPromiseAndLease:
         return max(0.0, self._lease.expires_at - now)
 
     def seconds_since_lease_expired(self, now: float) -> float:
-        """Return the seconds since an unreleased lease expired, or 0. Leases from before a restart do not count."""
+        """Return the seconds since the leader let its lease expire.
+
+        Return 0 if the lease is valid, was released, or predates this follower's restart.
+        """
         return max(0.0, now - self._lease.expires_at) if self._lease.leader_data_directory_id else 0.0

@@ -96,7 +96,13 @@ class CommitWaitQueue(Generic[WaiterT]):
 
 
 class SendQueryResponse(msgspec.Struct, frozen=True):
-    """An effect: send a client the query response that was held back under `token`, or send `error` if it is set."""
+    """An effect: send a client its query's response, which waited for a commit or for the leader lease.
+
+    Attributes:
+        token: Identifies the client's request.
+        bookmark: The newest log entry that the query may have seen.
+        error: If set, it is sent instead of the response.
+    """
 
     token: object
     bookmark: Bookmark
@@ -220,7 +226,10 @@ class QueryGate:
     # Releasing responses
 
     def on_query_finished(self, waiting: ResponseAwaitingCommit, now: float) -> list[SendQueryResponse]:
-        """Hold the response of a finished query until everything that it may have seen is committed."""
+        """Hold the response of a finished query until every log entry that it may have seen is committed.
+
+        Return the effect that sends the response if it need not wait, and otherwise an empty list.
+        """
         if self._is_stopped:
             return [self._error_response(waiting)]
         if waiting.required_commit_position.sequence <= self._leader.commit_position.sequence:

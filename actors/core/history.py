@@ -80,7 +80,8 @@ class LogHistory:
     def contains(self, bookmark: Bookmark) -> bool:
         """Return whether the log has the entry at this bookmark.
 
-        If its digest is not kept, only epochs are compared.
+        Recent entries are compared by digest. Older digests are not kept, so an older entry matches if the log
+        has the same epoch at its sequence number.
         """
         return self.reaches_position(bookmark) and self._bookmark_matches_log_entry(bookmark)
 
@@ -101,7 +102,10 @@ class LogHistory:
         )
 
     def _was_entry_lost_in_cold_recovery(self, bookmark: Bookmark) -> bool:
-        """Return whether the entry was lost in a rebuild from cold storage, which leaves a gap in the epochs."""
+        """Return whether this bookmark's entry was lost when the database was recovered from cold storage.
+
+        Such a recovery is recognized by its jump of at least `EPOCHS_SKIPPED_ON_COLD_RECOVERY` in the log's epochs.
+        """
         before = 0
         for epoch, first in self._epoch_table:
             is_recovery_gap = epoch - before >= EPOCHS_SKIPPED_ON_COLD_RECOVERY

@@ -40,16 +40,16 @@ class ProposeMembers(msgspec.Struct, frozen=True):
 
 
 class MembershipChange:
-    """Tracks a joint-consensus membership change: new followers catch up, then its entry is written and committed.
+    """Tracks a joint-consensus membership change: new followers catch up, then its entries are committed.
 
     Attributes:
         target_members: The new member set, while its new followers are catching up.
-        _proposed_members: The membership whose entry has been requested but not yet written.
-        _uncommitted_membership_entry_end: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry
-            is committed.
-        _awaits_first_commit_of_epoch: Nothing is committed in this epoch yet, so the only copy of the adopted log may
-            be on a follower that is no longer a member.
-        _has_logged_membership_this_epoch: A MEMBERS entry has been written in this epoch.
+        _proposed_members: The membership whose log entry has been requested but not yet written.
+        _uncommitted_membership_entry_end: The leader's chunk number at which the newest membership entry
+            ends, or 0 once that entry is committed.
+        _awaits_first_commit_of_epoch: Nothing is committed in this epoch yet, so the only copy of the log
+            that was chosen at the election may be on a follower that is no longer a member.
+        _has_logged_membership_this_epoch: A membership entry has been written in this epoch.
     """
 
     def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
@@ -274,7 +274,7 @@ class Leader:
 
     @property
     def followers_with_matching_log(self) -> list[Member]:
-        """The followers whose logs match this leader's at least up to the start of its in-memory window of chunks."""
+        """The followers that have acknowledged all of the log before the chunks that the leader has in memory."""
         return self.voters.followers_that_acked_chunks(self.chunk_window.first_ordinal)
 
     def is_log_chosen_at_election_unavailable(self, now: float) -> bool:
@@ -365,9 +365,9 @@ class Leader:
         peer.stop_replicating_diverged_log(committed)
 
     def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
-        """Handle a send that failed because the primary no longer has the chunks' data. Fetch them from a follower.
+        """Fetch a peer's next log chunks from a follower, because the primary no longer has their data to send.
 
-        `first` is the ordinal of the first missing chunk.
+        `first` is the number of the first missing chunk, in this leader's own numbering.
         """
         peer = self.peers.get(peer_id)
         if peer is None:
@@ -398,11 +398,11 @@ class Leader:
         return peer.is_heartbeat_due(now)
 
     def _update_clock_offset(self, now: float) -> None:
-        """Correct this leader's offset to Unix time, using the median of the followers' wall clocks.
+        """Correct the offset from this leader's monotonic clock to Unix time, using the followers' median clock.
 
-        Most clocks may have been wrong at the takeover, for example if all followers share a machine that had just
-        booted. Append replies give a more exact offset than promises do, so the first offset from them is always
-        adopted.
+        The first offset from append replies always replaces the less exact one from the election. Later offsets
+        are adopted only if they differ by more than the allowed clock skew. Most clocks may have been wrong at
+        the election, for example if all followers share a machine that had just booted.
         """
         middle = self.voters.median_clock_offset_us(now)
         if middle is None or self.monotonic_to_unix_offset_us is None:

@@ -39,13 +39,15 @@ class UnindexedLogRange(msgspec.Struct, frozen=True):
 class StoredLog:
     """A follower's log of one database, and its commit position.
 
+    The log is stored in the follower's journal: numbered segment files that all its databases share.
+
     Attributes:
         log_index: The in-memory index of the newest part of the log.
-        unindexed_ranges: The committed ranges before the index.
-        commit_position: The commit position. It lies within the index and never decreases. Entries up to it are never
-            truncated.
-        segment_recording_log_creation: The journal segment that records the follower's join.
-        segment_recording_log_start: The journal segment that records the log's base.
+        unindexed_ranges: The older, committed parts of the log, which are only on disk.
+        commit_position: The commit position. It lies within the index and never decreases. Entries up to
+            it are never truncated.
+        segment_recording_log_creation: The number of the segment that records this log's creation.
+        segment_recording_log_start: The number of the segment that records where the log starts.
     """
 
     def __init__(self, index: LogIndex, committed: Bookmark | None = None, *, join_segment: int = 0) -> None:
@@ -141,9 +143,10 @@ class StoredLog:
         return [StoreLogBase(base)]
 
     def compact(self, archived: Bookmark) -> list[JournalWriteEffect]:
-        """Drop the entries up to `archived`, which cold storage has, but not beyond the local commit position.
+        """Drop the log's entries up to `archived`, which cold storage has, but not beyond the commit position.
 
-        An unindexed range is dropped only as a whole, because the metadata of its entries is not in memory.
+        Return the effects that record this on disk. A range of old entries that was evicted from the in-memory
+        index is dropped only as a whole, because the metadata of its entries is not in memory.
         """
         end = min(archived, self.commit_position, key=lambda position: position.sequence)
         base: LogBase | None = None
@@ -194,9 +197,10 @@ class StoredLog:
     def append_chunks(
         self, start: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]
     ) -> list[JournalWriteEffect]:
-        """Store `chunks` at index `start`, truncating a conflicting suffix.
+        """Append `chunks` after the first `start` chunks of the in-memory index, truncating a conflicting suffix.
 
-        Raise `Corrupt` if that suffix is committed.
+        `encoded` holds the chunks' bytes. Return the effects that write the changes to disk. Raise `Corrupt` if
+        a committed chunk would be truncated.
         """
         index, effects = self.log_index, list[JournalWriteEffect]()
         kept = self._count_chunks_to_keep(start, chunks) if start < len(index.chunks) else start
@@ -223,7 +227,10 @@ class StoredLog:
         return any(old.position != new.position for old, new in zip(committed, chunks, strict=False))
 
     def _count_chunks_to_keep(self, start: int, chunks: Sequence[Chunk]) -> int:
-        """Return how many chunks of the log to keep: all, or those before the first that differs from `chunks`."""
+        """Return how many indexed chunks remain when `chunks` are appended after the first `start` of them.
+
+        That is all of them if none conflicts with `chunks`, and otherwise those before the first conflict.
+        """
         for count, chunk in enumerate(self.log_index.chunks[start : start + len(chunks)], start):
             if chunk.position.digest != chunks[count - start].position.digest:
                 return count

@@ -14,7 +14,10 @@ from raylite.policies.quorum import Members
 
 
 def record_epoch_start(epochs: list[tuple[int, int]], position: Bookmark) -> None:
-    """Add `position` to the epoch table as the first entry of a new epoch. Evict the oldest epochs above the limit."""
+    """Append the epoch and sequence number of `position`, a new epoch's first entry, to the list `epochs`.
+
+    Only the newest `MAX_KEPT_EPOCH_START_POSITIONS` pairs are kept.
+    """
     epochs.append((position.epoch, position.sequence))
     del epochs[: -limits.MAX_KEPT_EPOCH_START_POSITIONS]
 
@@ -93,7 +96,7 @@ class LogIndex:
         return None if end is None else end - self._compacted_chunk_count
 
     def round_down_to_entry_end(self, count: int) -> int:
-        """Round a count of this index's first chunks down, so that they end with a complete log entry."""
+        """Return how many of the first `count` chunks remain without those of an incomplete last log entry."""
         while count and not self.chunks[count - 1].is_last_in_entry:
             count -= 1
         return count

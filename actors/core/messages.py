@@ -44,7 +44,8 @@ class Join(Message, frozen=True):
 class Bootstrap(Message, frozen=True):
     """Ask a follower to set the initial membership of its log, unless the log already has one.
 
-    The log of a fork or of a rebuilt database starts after `base`. The follower then also promises the base's epoch.
+    `base` is set for a fork or a recovered database, whose log starts after that entry. The follower then
+    also promises to reject epochs below that entry's.
     """
 
     incarnation: str
@@ -56,7 +57,10 @@ class Promise(Message, frozen=True):
     """Ask a follower to promise that it will reject all epochs below `epoch`. This is Paxos's prepare request.
 
     Attributes:
-        directory: The id of the data directory whose lock the sender holds.
+        incarnation: The random id of the follower's log, which must match.
+        number: The request's number, which the reply echoes.
+        directory: The id of the data directory that the sender has locked. The request need not wait for
+            a lease that was granted to a primary with the same directory.
     """
 
     incarnation: str
@@ -71,13 +75,15 @@ class Append(Message, frozen=True):
     Without chunks, this is a heartbeat.
 
     Attributes:
-        incarnation: The follower's incarnation, or empty for a replica.
-        position: The position after the last chunk, or `previous` if there is none. The receiver verifies it.
+        incarnation: The random id of the follower's log, or empty for a replica.
+        number: The request's number, which the reply echoes.
+        directory: The id of the leader's locked data directory, which identifies the lease holder.
+        position: The position after the last chunk, or `previous` without chunks. The receiver verifies it.
         committed: The leader's commit position. For a replica it is capped at `position`.
         commit_time_us: The leader's wall clock at that commit.
-        epochs: The epoch table (see `Promised`). Only the first message of a connection has it.
-        newest: The leader's commit position without the cap. Only the first message of a connection has it.
-        on_demand: The leader sends no periodic heartbeats, so its silence must not be reported.
+        epochs: Each epoch with its first sequence number. Only a connection's first message has them.
+        newest: The leader's commit position without the cap. Only a connection's first message has it.
+        on_demand: The leader sends no periodic heartbeats, so its silence is not a sign of failure.
     """
 
     incarnation: str
@@ -103,10 +109,10 @@ class ReadChunks(Message, frozen=True):
 
 
 class Rebase(Message, frozen=True):
-    """Ask a follower to restart its log after `base`, a committed entry that cold storage has.
+    """Ask a lagging follower to drop its entries and continue after `base`, an entry that cold storage has.
 
-    `epoch` is checked as for `Append`. A follower changes nothing if it has that entry, or if its commit position is
-    already at or beyond it.
+    The request is rejected if `epoch` is stale. A follower changes nothing if it has that entry, or if its
+    commit position is already at or beyond it.
     """
 
     incarnation: str
@@ -120,7 +126,8 @@ class Compact(Message, frozen=True):
 
     Attributes:
         archived: A committed entry up to which cold storage has the whole log.
-        epochs: The leader's epoch table. A follower whose commit position contradicts it drops nothing.
+        epochs: Each epoch of the leader's log with its first sequence number. If they show that the
+            follower's committed log has diverged from the leader's, the follower drops nothing.
     """
 
     incarnation: str
@@ -144,12 +151,14 @@ class Drop(Message, frozen=True):
 
 
 class CheckLogs(Message, frozen=True):
-    """Ask a follower which of these databases' logs it does not have. The inherited `database` field is empty.
+    """Ask a follower, which stores the logs of many databases, which of the expected logs it lacks.
+
+    The inherited `database` field is empty.
 
     Attributes:
-        expected_incarnations: Pairs of a database id and the follower's expected incarnation in that database.
-        expected_commit_positions: Empty, or a commit position for each pair. A log with another position also counts as
-            missing.
+        expected_incarnations: Pairs of a database id and the random id that its log should have there.
+        expected_commit_positions: Empty, or a commit position for each pair. A log with another position
+            also counts as missing.
     """
 
     expected_incarnations: tuple[tuple[str, str], ...]
@@ -291,12 +300,12 @@ class Chunks(Message, frozen=True):
 
 
 class PositionNotFound(Message, frozen=True):
-    """The reply to a read whose position `after` was truncated or compacted, or belongs to another history.
+    """The reply to `ReadChunks` if the position `after` was truncated, compacted or never in this log.
 
     Attributes:
         base: The position after which the follower's log starts.
         tail: The position of its last complete entry.
-        start: The base with its metadata, unless the log starts at the database's origin.
+        start: `base` with the membership and epochs at that point, or None if no entry precedes the log.
     """
 
     after: Bookmark
@@ -323,7 +332,15 @@ class Compacted(Message, frozen=True):
 
 
 class LogStatus(Message, frozen=True):
-    """The state of a follower's log of one database, and the seconds left on the lease that it has granted."""
+    """The reply to `InspectLog`: the state of a follower's log of one database.
+
+    Attributes:
+        incarnation: The log's random id.
+        promised: The epoch below which the follower rejects leaders.
+        tail: The position of the last complete entry.
+        committed: The follower's commit position.
+        lease_seconds: The time left on the leader lease that the follower has granted, or 0.
+    """
 
     incarnation: str
     promised: int

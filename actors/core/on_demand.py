@@ -78,7 +78,10 @@ class OnDemandPeerProgress(PeerProgress):
         self._awaiting_reply_since = now if self._inflight_messages else math.inf
 
     def record_reply(self, now: float) -> None:
-        """Record a reply that is not an acknowledgement, such as a rejection, and start to wait for another reply."""
+        """Record a reply that is not an acknowledgement, such as a rejection.
+
+        The leader still awaits an acknowledgement, so it counts the peer's silence from `now`.
+        """
         super().record_reply(now)
         self._awaiting_reply_since = now
 
@@ -127,7 +130,11 @@ class OnDemandHeartbeatLeader(Leader):
         return self.send_due_heartbeats_and_probes(now) if now >= self._renew_lease_at else []
 
     def send_due_heartbeats_and_probes(self, now: float) -> list[Effect]:
-        """Send a heartbeat or probe to each follower that has had none recently. Start timing out disconnected ones."""
+        """Return heartbeats for the followers that had none recently, and resynchronize overdue peers.
+
+        A peer whose reply is overdue gets a probe: an empty append that asks where its log ends.
+        Disconnected followers start to count as silent.
+        """
         self.start_follower_connect_timeouts(now)
         effects: list[Effect] = []
         for peer in self.peers.values():

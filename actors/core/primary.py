@@ -67,7 +67,10 @@ Effect = lead.Effect | take.SendPromiseRequest | BeginEpoch | ReplayLogIntoDatab
 
 
 class PrimaryStateMachine:
-    """The state machine of one primary of one database. `query_gate` is None until the takeover succeeds.
+    """The replication state machine of a database's primary, from its takeover (election) until it stops.
+
+    Its methods take events and return effects for the caller to execute. `query_gate`, which holds back
+    responses until they are safe to send, is None until the takeover succeeds.
 
     With `on_demand` the primary sends no periodic heartbeats, and needs `tick` only while `needs_tick`.
     """
@@ -142,7 +145,7 @@ class PrimaryStateMachine:
         return [*leader.renew_lease_if_due(now)] if leader else []
 
     def send_due_heartbeats_and_probes(self, now: float) -> list[Effect]:
-        """Send a heartbeat or probe to each follower that has had none recently, because a follower may need repair.
+        """Return the heartbeats and empty appends that are due, to learn whether a follower's log needs repair.
 
         Does nothing if this primary sends periodic heartbeats.
         """
@@ -182,7 +185,10 @@ class PrimaryStateMachine:
     # Replication events
 
     def become_leader(self, adopted: take.AdoptedLog, now: float) -> list[Effect]:
-        """Become the leader of the log that the takeover adopted, and start to commit the new epoch's first entry."""
+        """Become the leader after a quorum has promised the new epoch, and start to commit its first entry.
+
+        `adopted` describes the follower's log that this primary continues.
+        """
         self.phase = PrimaryPhase.COMMITTING
         self.leader = self._make_leader(adopted, now)
         self.log_history = LogHistory(adopted.tail, adopted.epochs)
@@ -227,7 +233,10 @@ class PrimaryStateMachine:
         return self._process_leader_effects(self.leader.add_replica(replica, committed, now), now)
 
     def on_reply(self, peer_id: str, reply: m.FollowerReply, now: float) -> list[Effect]:
-        """Handle a peer's reply to a promise or an append. The primary stops if the database was deleted."""
+        """Handle a peer's reply to an append, or to a request to promise a new epoch. Return the effects.
+
+        The primary stops if the reply says that the database was deleted.
+        """
         if isinstance(reply, m.NoSuchLog) and reply.dropped:
             return [lead.Fenced(self.epoch), *self._stop_and_fail_responses()]
         if self.phase is PrimaryPhase.OVER:
@@ -299,7 +308,10 @@ class PrimaryStateMachine:
         return proposed
 
     def change_members(self, following: tuple[Member, ...], now: float) -> list[Effect]:
-        """Start a membership change, unless one is in progress or the primary does not serve queries."""
+        """Start changing the voting followers to the set `following`, and return the effects.
+
+        Does nothing if a change is in progress, or if the primary does not serve queries.
+        """
         if self.phase is not PrimaryPhase.OPEN or self.leader is None:
             return []
         known = set(self.leader.peers)

@@ -16,12 +16,12 @@ from raylite.policies.quorum import Member
 
 
 class PeerState(enum.Enum):
-    """The replication state of a peer.
+    """The state of a leader's replication to one follower or replica.
 
     DISCONNECTED: There is no connection.
     PROBING: The leader has asked where the peer's log ends.
-    STREAMING: The peer receives chunks from the window, starting at `PeerProgress.next_chunk_ordinal`.
-    CATCHING_UP: The peer receives chunks that are read from another follower.
+    STREAMING: The peer receives the log chunks that the leader has in memory.
+    CATCHING_UP: The peer receives older log chunks, which the leader reads from another follower.
     """
 
     DISCONNECTED = enum.auto()
@@ -100,9 +100,10 @@ class PeerProgress:
         )
 
     def was_message_sent_since_probe(self, number: int) -> bool:
-        """Return whether message `number` was sent at or after the latest probe of the peer's log.
+        """Return whether a reply to message `number` is current rather than stale.
 
-        Older replies are stale.
+        It is stale if the peer is disconnected. It is also stale if, after that message, the leader asked
+        where the peer's log ends (a probe), or forwarded log chunks from another follower.
         """
         return self.is_connected and number >= self.min_non_stale_message_number
 
@@ -127,7 +128,10 @@ class PeerProgress:
         return self.is_connected and now - max(since, self.last_reply_at) > 4 * RETRY_DELAY_SECONDS
 
     def is_heartbeat_due(self, now: float) -> bool:
-        """Return whether a heartbeat is due. A lagging peer with a full disk receives only heartbeats."""
+        """Return whether the peer needs a heartbeat, because nothing was sent to it for `HEARTBEAT_SECONDS`.
+
+        Only a streaming peer gets heartbeats, or a lagging one whose full disk can take no log chunks.
+        """
         idle = self.state is PeerState.STREAMING or (
             self.is_disk_full and self.state is PeerState.CATCHING_UP
         )
@@ -199,9 +203,10 @@ class PeerProgress:
     def record_ack(
         self, number: int, now: float, *, lease_granted: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
-        """Record the reply to message `number`. Connections are ordered, so it covers all earlier messages.
+        """Record that the peer acknowledged message `number`, and so all earlier ones on the ordered connection.
 
-        See `Appended` for `lease_granted`, `has_space` and `wall_us`.
+        `lease_granted` says that the peer renewed the leader's lease, and `has_space` that its disk has ample
+        free space. `wall_us` is its wall clock in microseconds, or 0 if it reported none.
         """
         self.last_reply_at, self.has_no_log = now, False
         self.has_low_disk_space, self.is_disk_full = not has_space, self.is_disk_full and not has_space

@@ -117,7 +117,10 @@ class Voters:
         return is_quorum(self._member_sets_needing_quorum(), chosen)
 
     def _member_sets_needing_quorum(self) -> Members:
-        """Return the member sets that must each have a quorum for the lease to hold and for queries to be admitted."""
+        """Return the sets of followers that must each have a quorum for the lease to hold and queries to run.
+
+        During a membership change (joint consensus), they are the old set and the new set.
+        """
         return self.members
 
 

@@ -33,7 +33,7 @@ class TruncateChunks(msgspec.Struct, frozen=True):
 class PublishToReaders(msgspec.Struct, frozen=True):
     """An effect: make the log entries up to `position` visible to the replica's readers.
 
-    `commit_time_us` is the leader's wall clock at the commit, or 0.
+    `commit_time_us` is the leader's wall clock at the commit in microseconds, or 0 if it is unknown.
     """
 
     position: Bookmark
@@ -103,7 +103,10 @@ class ReplicaLog:
         ]
 
     def on_log_diverged(self, message: m.Diverged) -> list[Effect]:
-        """Handle a leader's report that its log lacks the newest entry that this replica's readers can see."""
+        """Handle a leader's report that its log lacks the newest entry that this replica's readers can see.
+
+        Return an effect that rebuilds the replica, or none if the report is from an older epoch.
+        """
         if message.epoch < self.epoch:
             return []
         self.epoch = message.epoch
@@ -131,10 +134,10 @@ class ReplicaLog:
     def _find_where_append_attaches(
         self, previous: Bookmark, chunks: Sequence[Chunk]
     ) -> tuple[int, int] | None:
-        """Find where an append's chunks attach to this log. Return None if they do not connect to it.
+        """Find where an append's `chunks`, which follow the position `previous`, continue this replica's log.
 
-        The result is the number of `chunks` that are already published, and the number of unpublished chunks that
-        precede the remaining ones.
+        Return two counts: the leading `chunks` to skip because readers already see them, and the stored chunks
+        that readers cannot see yet and that precede the rest. Return None if the append does not connect.
         """
         if previous.digest == self.reader_visible_position.digest:
             return 0, 0

@@ -46,9 +46,10 @@ class AdoptedLog(msgspec.Struct, frozen=True):
 
 
 class _AbsentMemberWaitStage(enum.Enum):
-    """The stages of a takeover's wait for members that have not replied, which is needed after followers restart.
+    """The stages of a new primary's wait for followers that have not answered its request for a promise.
 
-    Each new stage starts a new takeover attempt, with a higher epoch.
+    It waits because a follower that has answered after a restart may have lost acknowledged entries. At
+    each new stage it asks for promises again, with a higher epoch.
     """
 
     WAITING_FOR_MEMBERS = enum.auto()
@@ -84,11 +85,12 @@ class Takeover:
         jitter: float,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
-        """Prepare a takeover.
+        """Prepare a new primary's attempt to get a quorum of `members` to promise it an epoch.
 
-        `jitter`, from 0 to 1, delays retries so that two primaries do not preempt each other forever.
+        `directory` is the id of the data directory that the primary has locked. `jitter`, from 0 to 1, delays
+        retries so that two primaries do not preempt each other forever.
 
-        The first rejection only reveals which epochs have been used, so the second attempt follows without a delay.
+        The first rejection only reveals which epochs have been used, so the second attempt has no delay.
         """
         self.database, self.members, self.directory_id = database, members, directory
         self.epoch = 0
@@ -135,9 +137,9 @@ class Takeover:
         self._highest_seen_epoch = max(self._highest_seen_epoch, epoch)
 
     def set_min_adoptable_position(self, committed: Bookmark | None) -> None:
-        """Set the position that a log must reach to be adopted while some members have not replied.
+        """Set the position that a follower's log must reach for the new primary to continue that log.
 
-        None sets no such condition.
+        The condition applies only while some members have not replied. None sets no condition.
         """
         self.min_adoptable_log_position, self.is_min_log_position_pending = committed, False
 
@@ -164,9 +166,9 @@ class Takeover:
         ]
 
     def update_members(self, members: Members) -> None:
-        """Ask this newly reported set of followers to promise the proposed epoch.
+        """Replace the set of followers that are asked to promise the proposed epoch, unless a log is chosen.
 
-        The newest log's membership still decides the quorum.
+        The quorum is still counted among the members that the newest follower log names.
         """
         if self.adopted_log is None and members != self.members:
             self.members = members

@@ -35,9 +35,11 @@ _PREALLOCATION_MARGIN_BYTES = 64 << 10
 
 
 class ReplayStartRecord(enum.IntEnum):
-    """The journal record at which the replay of a database's log resumes after a checkpoint.
+    """The journal record at which recovery starts to replay a database's log after loading a checkpoint.
 
-    It is the first remaining record, the record of the follower's join, or the record that ends at the log's base.
+    OLDEST_REMAINING_RECORD: The database's first record in the segments that were not deleted.
+    FOLLOWER_JOINED_RECORD: The record that created the log on this follower.
+    LOG_BASE_RECORD: The record of the log's base, the position up to which the log is compacted.
     """
 
     OLDEST_REMAINING_RECORD = 0
@@ -188,7 +190,10 @@ def write(files: FileSystem, directory: Path, checkpoint: Checkpoint | EncodedCh
 
 
 def preallocate_next_checkpoint(files: FileSystem, directory: Path) -> None:
-    """Preallocate the next checkpoint file if possible. On a full disk, only a checkpoint can free space."""
+    """Preallocate disk space for the next checkpoint file, if possible.
+
+    Journal segments can be deleted only after a checkpoint, so writing one must work on a full disk.
+    """
     size = _PREALLOCATION_MARGIN_BYTES
     if CHECKPOINT_FILE_NAME in files.list_directory(directory):
         descriptor = files.open(directory / CHECKPOINT_FILE_NAME)
@@ -230,9 +235,9 @@ def encode(checkpoint: Checkpoint | EncodedCheckpoint) -> bytes:
 
 
 def _checksum(version: int, payload: bytes) -> int:
-    """Return the checksum of the payload and version, so that a corrupt version is not taken for a newer format.
+    """Return a CRC-32 of the payload and version, so that a corrupt version is not taken for a newer format.
 
-    The initial value is 0 for version 1, whose files have the plain CRC-32 of the payload.
+    The version seeds the CRC. Version 1 gives the seed 0, as its files have the payload's plain CRC-32.
     """
     return zlib.crc32(payload, version ^ 1)
 

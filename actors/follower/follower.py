@@ -131,7 +131,10 @@ class Follower(ActorService):
                 return self._log_store.receive(payload)
 
     async def _compact_log(self, logs: LogStore, payload: m.Compact) -> WireMessage | None:
-        """Compact a log, after checking that this node can read cold storage. Raise if it cannot."""
+        """Drop a log's old entries, which the primary has archived in cold storage, and return the reply.
+
+        Raise instead if this node cannot read cold storage.
+        """
         # One check at a time, because it may hang. The others wait: a hibernating primary asks only once.
         try:
             async with asyncio.timeout(limits.LOG_READ_TIMEOUT_SECONDS):
@@ -262,9 +265,10 @@ class Follower(ActorService):
                 await asyncio.sleep(lease_seconds)
 
     async def _drop_obsolete_logs(self, logs: LogStore) -> None:
-        """Drop the logs of databases that have moved to other followers.
+        """Periodically drop this follower's logs of databases that have moved to other followers.
 
-        No primary compacts these logs, so they would pin all later segments until the disk is full.
+        All logs share one journal. No primary compacts these, so they would keep its segment files from being
+        deleted until the disk is full.
         """
         seconds = limits.IDLE_LOG_MEMBERSHIP_CHECK_SECONDS
         while True:
@@ -341,7 +345,7 @@ class Follower(ActorService):
 
 
 def _describe_journal_problem(error: Error) -> str:
-    """Return the status problem for an error that keeps a journal from being opened or written."""
+    """Return the text, with advice, that `status` reports when the journal cannot be opened or written."""
     if isinstance(error, StorageFull):
         return f"the journal's disk is full: {error.summary}. {_DISK_FULL_ADVICE_TEXT}"
     advice = "Restart the follower with an empty directory." if isinstance(error, Corrupt) else error.advice

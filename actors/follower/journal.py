@@ -146,7 +146,10 @@ class Journal:
 
     @property
     def has_unsynced_records(self) -> bool:
-        """Whether a record that needs an fsync has been written since the last one. Commit positions need none."""
+        """Whether a record that must be durable has been written since the last fsync.
+
+        Records of the commit position do not count, because they may safely be lost.
+        """
         return self._current_segment.end_of_records_needing_fsync > self._current_segment.synced_offset
 
     @property
@@ -208,9 +211,10 @@ class Journal:
         self.total_fsync_seconds += boottime() - began
 
     def write_sync_mark(self) -> None:
-        """Fsync the pending records, then durably append a sync mark: a record which proves that they were fsynced.
+        """Fsync the pending records, then durably append a sync mark: a record proving that they were fsynced.
 
-        Recovery can then tell corruption of those records from a torn tail. Commit positions need no fsync.
+        Recovery can then tell corruption of those records from a torn write. Records of the commit position
+        may safely be lost, so they alone cause no fsync and no mark.
         """
         with self._mark_broken_on_error("journal write or fsync failed"):
             if self.has_unsynced_records:
@@ -408,7 +412,10 @@ def _corrupt_record_error(location: JournalRecordLocation, reason: str) -> Corru
 def _create_segment_after_recovery(
     files: FileSystem, directory: Path, new_segment: SegmentToCreate, segment_bytes: int
 ) -> WritableSegment:
-    """Durably create the first segment after recovery. On a full disk it is smaller, so that reads still work."""
+    """Durably create and return the segment that the journal writes to after recovery.
+
+    If `segment_bytes` do not fit on the disk, it is smaller, so that the journal can still open for reads.
+    """
     least = FIRST_RECORD_OFFSET + len(new_segment.encoded_records)
     sizes = [segment_bytes >> shift for shift in range(0, 12, 2) if segment_bytes >> shift > least]
     descriptor = segments.create(

@@ -66,9 +66,9 @@ class LogStore:
     `_databases_with_deferred_promise` lists the databases with a deferred promise, so that a tick skips all others.
     `_deleted_databases` lists deleted databases.
 
-    Most logs are idle, so periodic work never scans `_logs_by_database`. It uses `_journal_segment_pins`, `_checkpoint_builder` and three
-    subsets: `_logs_with_in_memory_index` has every log with chunks in memory, `_logs_expecting_heartbeats` every log
-    that expects heartbeats, and `_corrupt_logs_by_database` every discarded log.
+    Most logs are idle, so periodic work never scans `_logs_by_database`. It uses `_journal_segment_pins`,
+    `_checkpoint_builder` and three subsets: `_logs_with_in_memory_index` has every log with chunks in memory,
+    `_logs_expecting_heartbeats` every log that expects heartbeats, and `_corrupt_logs_by_database` every discarded log.
 
     Attributes:
         disk_full_error: The latest out-of-space error, or None once there is space again.
@@ -163,9 +163,10 @@ class LogStore:
         ]
 
     def leaderless_databases(self, now: float, seconds: float) -> list[str]:
-        """Return the ids of databases that have had no leader for `seconds` and keep old segments from being deleted.
+        """Return the ids of databases without a leader for `seconds`, whose logs may be obsolete.
 
-        Discarded logs come first, then the others from oldest to newest.
+        First come those whose log was discarded as corrupt. Then come those whose log keeps old segments of the
+        shared journal from being deleted, oldest segment first. Logs known to have diverged are left out.
         """
         return [
             database
@@ -178,9 +179,10 @@ class LogStore:
         ]
 
     def drop_obsolete_log(self, database: str, history: LogHistory | None = None) -> None:
-        """Replace the log of a database that has moved to other followers with an empty log under a new incarnation id.
+        """Replace the log of a database that has moved to other followers with an empty log that has a new id.
 
-        A log with committed entries that the database's `history` lacks is kept instead.
+        `history` describes the database's log in cold storage. If it lacks committed entries of this log, the
+        log is kept instead, and listed in `diverged_commits_by_database`.
         """
         log = self._logs_by_database[database]
         if history is not None and log.has_diverged_from(history):
@@ -190,9 +192,10 @@ class LogStore:
         self._create_empty_log(database)
 
     def find_missing_logs(self, payload: m.CheckLogs) -> m.MissingLogs:
-        """Report which of the requested logs this follower lacks, or has with another incarnation or commit position.
+        """Return a reply that lists the requested databases whose logs this follower lacks. Does no I/O.
 
-        Does no I/O.
+        A log also counts as missing if it is corrupt, or if its id (incarnation) or commit position differs
+        from the one in the request.
         """
         positions = chain(payload.expected_commit_positions, repeat(None))
         lacking = (
@@ -497,9 +500,9 @@ class LogStore:
 
 
 def _max_journal_bytes_for_request(payload: m.FollowerRequest, log: core.FollowerLog | None) -> int:
-    """Return an upper bound on the bytes that a replication request writes to the journal.
+    """Return an upper bound on the journal bytes to reserve for a replication request.
 
-    The record of a commit position does not count if it is all that the request writes.
+    It is 0 for a request that only updates the commit position, as that record is skipped on a full disk.
     """
     record = RECORD_HEADER_BYTES + len(payload.database.encode()) + ENCODED_LOG_POSITION_BYTES
     match payload:

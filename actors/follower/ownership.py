@@ -22,7 +22,7 @@ _MAX_OWNER_FILE_BYTES = 4096
 
 
 class JournalOwner(msgspec.Struct, frozen=True):
-    """The owner of a journal: the follower's actor name and the id of its system."""
+    """The owner of a journal directory: the follower's actor name and the id of its raylite deployment."""
 
     follower: str
     system_id: str

@@ -215,10 +215,11 @@ def _decode_position_payload(payload: memoryview) -> Bookmark:
 
 
 class RecordEncoder:
-    """Encodes consecutive records of one segment.
+    """Encodes consecutive journal records for one segment file.
 
-    Each record's database is added to the segment's set `databases`, even if the bytes are never written. The database
-    count in the record headers can therefore be too high, but never too low.
+    Each record's header states how many databases have records in the segment. For that count, `add` puts
+    the record's database id into the caller's set `databases`, even if the bytes are never written. The
+    count can therefore be too high, but never too low.
     """
 
     def __init__(self, segment: int, salt: bytes, offset: int, synced: int, databases: set[bytes]) -> None:

@@ -65,10 +65,10 @@ class RecoveredLog:
 
     @classmethod
     def from_checkpoint(cls, entry: CheckpointEntry) -> RecoveredLog:
-        """Create a log from a checkpoint entry. Records replayed before `finish_replay` may be older than the entry.
+        """Create a database's log from its checkpoint entry, ready for the journal's records to be replayed.
 
-        The earliest of those records may therefore belong to a branch of the log that does not lead to the base, and
-        that a later record truncates.
+        Until `finish_replay`, the log tolerates records that are older than the checkpoint. They may hold
+        entries that were later truncated, and that do not lead to the checkpoint's start position.
         """
         state = cls(entry.database)
         state.incarnation, state.promised_epoch = entry.incarnation, entry.promised_epoch
@@ -111,9 +111,9 @@ class RecoveredLog:
             self.stored_log.evict_index_before_segment(segment)
 
     def apply_change(self, change: JournalChange, location: JournalRecordLocation) -> None:
-        """Apply the journal change stored at `location`.
+        """Apply to this log the change from the journal record at `location`.
 
-        If it cannot follow the log's state, raise `Corrupt` and change nothing.
+        Raise `Corrupt` and change nothing if it contradicts the log, as a truncation of committed entries does.
         """
         if isinstance(change, StoreDatabaseDeleted):
             self._reset_to_empty_log(self.incarnation, self.stored_log.segment_recording_log_creation)

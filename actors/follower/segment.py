@@ -216,7 +216,10 @@ def _allocate_first_size_that_fits(files: FileSystem, descriptor: int, sizes: Se
 
 
 def _write_zeros(files: FileSystem, descriptor: int, end: int) -> None:
-    """Write zeros after the offset `end`, because an fsync is slower for blocks that have never been written."""
+    """Zero-fill up to `JOURNAL_ZERO_FILL_AHEAD_BYTES` of a preallocated segment file, from the offset `end`.
+
+    This speeds up later appends, because an fsync is slower for blocks that have never been written.
+    """
     ahead = min(JOURNAL_ZERO_FILL_AHEAD_BYTES, files.size(descriptor) - end)
     if ahead > 0:
         files.pwrite(descriptor, bytes(ahead), end)

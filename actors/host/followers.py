@@ -150,9 +150,9 @@ class _FollowerHeartbeat:
                     await self._check_for_missing_logs()
 
     async def _check_for_missing_logs(self) -> None:
-        """Ask the follower which logs it lacks, and resume replication on the primaries that have work for it.
+        """Ask the follower, which stores one log for each of many databases, which of those logs it lacks.
 
-        One request covers all databases.
+        Then resume replication on each primary whose log is missing, or that has something to send to it.
         """
         connection, dependents = self._follower_link.connection, self._replicators_using_follower()
         if connection is None or not dependents:
@@ -183,9 +183,9 @@ class _FollowerHeartbeat:
                 await asyncio.sleep(PAUSE_BETWEEN_LOG_REPAIRS_SECONDS)
 
     def _replicators_using_follower(self) -> list[tuple[Replicator, str]]:
-        """Return the replicator of each primary that uses this follower, with the id of the follower's log for it.
+        """Return a pair for each hosted primary that replicates to this follower.
 
-        That id is the follower's incarnation in the primary's database.
+        It holds the primary's `Replicator`, and the id (incarnation) of the follower's log of that database.
         """
         return [
             (replicator, member.incarnation)

@@ -80,7 +80,9 @@ class Host(ActorService):
         await self.guests.apply_assignments(change)
 
     async def report(self, seconds: float, kept: Collection[str] = ()) -> HostReport:
-        """Return this host actor's load and health after `seconds`, or earlier if the registry must act.
+        """Return this host actor's load and health to the registry, as a long poll of at most `seconds`.
+
+        It returns early if the host actor needs its assignments again, or cannot stop a primary or replica.
 
         `kept` names the primaries and replicas that the registry cannot close for now. The report's list of
         idle ones has a size limit, so it leaves them out.

@@ -36,7 +36,7 @@ class GuestActivitySampler:
     ) -> tuple[GuestActivityRanking, GuestActivityRanking]:
         """Return two rankings of the hosted primaries and replicas: by idle seconds, and by queries per second.
 
-        The first leaves out those named in `kept`.
+        The idle ranking leaves out the names in `kept`, which the registry cannot close for now.
         """
         running = [*services]
         idle = (
@@ -81,7 +81,8 @@ class GuestPositionReporter:
     ) -> GuestBookmarks:
         """Return the log positions of hosted primaries and replicas that changed since the previous response.
 
-        A caller whose `source` and `version` are not from that response gets all positions.
+        The caller copies `source` (this reporter's id) and `version` from that response. If either does not
+        match, all positions are returned.
         """
         before = (
             self._reported_positions if (source, version) == (self._reporter_id, self._report_version) else {}

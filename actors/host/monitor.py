@@ -90,7 +90,10 @@ class GuestStatusMonitor:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """The problems of the hosted primaries and replicas at the last check. A shared problem appears once."""
+        """The problem messages of the hosted primaries and replicas at their last status check.
+
+        A message that several of them report is listed once.
+        """
         guests_of: dict[str, list[str]] = {}
         for status in self._statuses_except_just_started():
             for problem in status.problems:

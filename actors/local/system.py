@@ -234,7 +234,7 @@ class LocalSystem:
 
     @property
     def primary_and_replica_names(self) -> list[str]:
-        """The names of all primaries and replicas."""
+        """The names of the running primaries and replicas, except for those inside host actors."""
         return [name for name in self._actors_by_name if name.startswith(("primary:", "replica:"))]
 
     @property
@@ -308,7 +308,7 @@ class _LocalActorEnvironment:
         return _LOOPBACK_ADDRESS
 
     async def ensure_idle_ray_worker(self, marker: Path) -> None:
-        """Do nothing, because an actor needs no process of its own."""
+        """Do nothing, because a local system runs all actors in this process and needs no Ray workers."""
 
     def start_logging_to_file(self, folder: Path, actor: str) -> None:
         """Do nothing, because the actors write to the program's own log."""

@@ -94,9 +94,10 @@ class MessageCodec(Generic[ReceivedMessageT]):
 
 
 class MessageChannel(Generic[ReceivedMessageT]):
-    """Sends messages over a pipe, and receives messages of type `ReceivedMessageT`. One thread at a time may use it.
+    """Sends and receives length-prefixed messages over a pipe. One thread at a time may use it.
 
-    `check` is called whenever a message is incomplete, and raises to end the wait. The channel is unusable after that.
+    `send` and `receive` call their `check` argument while a message is incomplete. It may raise to abort
+    the wait, after which the channel is unusable.
     """
 
     def __init__(self, pipe: Pipe, codec: MessageCodec[ReceivedMessageT]) -> None:
@@ -277,7 +278,7 @@ def clear_kill_alarm() -> None:
 
 
 def exit_child_process() -> NoReturn:
-    """End this child. If it leads a process group, kill the whole group. Otherwise its exit status is 0."""
+    """Exit the calling child process with status 0 or, if it leads a process group, kill the whole group."""
     with suppress(OSError):
         os.killpg(os.getpid(), signal.SIGKILL)
     os._exit(0)

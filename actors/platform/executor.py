@@ -156,7 +156,10 @@ def _run_and_set_future(future: Future[ResultT], work: Callable[[], ResultT]) ->
 
 
 async def run_in_daemon_thread(work: Callable[[], ResultT]) -> ResultT:
-    """Run `work` on a new daemon thread. Use it where the event loop's default executor belongs to the user."""
+    """Run `work` on a new daemon thread, and return its result.
+
+    Use this instead of `asyncio.to_thread` where the loop's default executor belongs to the user's program.
+    """
     executor = DaemonExecutor(1, "raylite-call")
     try:
         return await asyncio.wrap_future(executor.submit(contextvars.copy_context().run, work))

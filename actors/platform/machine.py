@@ -109,7 +109,10 @@ class Machine:
         _kernel.preallocate_file(descriptor, offset, size)
 
     def wait_for_descriptor_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
-        """Wait until a pipe, socket or terminal can be read or written. Return False after `seconds`."""
+        """Wait until a pipe, socket or terminal is readable or, with `writing`, writable.
+
+        Return False if `seconds` pass first.
+        """
         return _kernel.wait_for_descriptor_ready(descriptor, seconds, writing=writing)
 
     def is_pipe_or_socket_peer_closed(self, descriptor: int) -> bool:
@@ -128,9 +131,10 @@ class Machine:
             lock.acquire()
 
     def listen_on_unix_socket(self, host: str, port: int) -> socket.socket | None:
-        """Return a Unix socket on which local clients can reach this TCP address, at half the cost of TCP.
+        """Bind a Unix socket that clients on this machine can use instead of the TCP address `host:port`.
 
-        Return None if the operating system has no such sockets, or if the name is taken.
+        It has half the overhead of TCP. Return None if the operating system has no abstract Unix sockets, or
+        if the socket's name is taken.
         """
         return _kernel.listen_on_unix_socket(_unix_socket_name_for_address(host, port))
 

@@ -19,7 +19,12 @@ _LOOP_THREAD_NAME: Final = "loop"
 
 
 class EventLoopHealth(NamedTuple):
-    """Whether an event loop has not run for `LOOP_STALL_THRESHOLD_SECONDS`, and the total CPU time that its thread has used."""
+    """The result of checking whether another process's event loop hangs.
+
+    Attributes:
+        is_stalled: Whether the loop has not run for `LOOP_STALL_THRESHOLD_SECONDS`.
+        cpu_seconds: The total CPU time that the loop's thread has used.
+    """
 
     is_stalled: bool
     cpu_seconds: float = 0.0

@@ -20,7 +20,10 @@ _DIGEST_BYTES: Final = 16
 
 @contextlib.contextmanager
 def translate_temp_file_os_errors(path: Path) -> Generator[None]:
-    """Convert a temporary file's `OSError` into `StorageFull` if space ran out, or else `Unreachable`."""
+    """Convert an `OSError` on the temporary file of an import or export into a raylite error.
+
+    A lack of disk space becomes `StorageFull`. Any other `OSError` becomes `Unreachable`.
+    """
     try:
         yield
     except OSError as error:

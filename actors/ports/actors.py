@@ -45,24 +45,34 @@ class PrimaryMethods(CommonActorMethods, Protocol):
         """Download the database's state at a bookmark from cold storage, without changing the database."""
 
     async def restore(self, database_id: str, bookmark: str, /) -> Restored:
-        """Restore the database to a bookmark."""
+        """Restore the database to its state at a bookmark (log position).
+
+        Return the bookmarks from just before and just after the restore.
+        """
 
     async def fork(self, database_id: str, bookmark: str, /) -> tuple[str, Fork]:
-        """Write the first snapshot of a fork to cold storage. Return the fork's id and origin."""
+        """Copy the database's state at a bookmark to cold storage, as the first snapshot of a new database.
+
+        Return the new database's id, and a record of the parent and the state that it was forked from.
+        """
 
     async def verify(self, database_id: str, /) -> Verified:
-        """Compare the database with a restore from cold storage."""
+        """Restore a copy of the database from cold storage, and report whether it matches the live database."""
 
     async def flush(self) -> None:
         """Return once cold storage holds every committed entry."""
 
     async def replace_follower(self, follower: str, other: str = "", /) -> str:
-        """Replace one of the database's followers. Return the new follower, or "" if `follower` is not a member."""
+        """Replace the database's `follower` with `other`, or with the registry's choice if `other` is "".
+
+        Return the new follower's name, or "" if `follower` is not a member.
+        """
 
     async def resolve_follower_conflicts(self, others: Sequence[str], /) -> list[str]:
         """Reset the followers whose logs conflict with this primary's. Return messages for the operator.
 
-        This accepts the loss of any committed entries that the primary's log lacks.
+        This accepts the loss of any committed entries that the primary's log lacks. `others` names followers to
+        check besides the current members.
         """
 
     async def resolve_cold_storage_conflict(self, take: bool, /) -> list[str]:
@@ -94,7 +104,10 @@ class RoutingMethods(Protocol):
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str], /
     ) -> None:
-        """Add databases to a client's route subscription, and remove others from it."""
+        """Change the set of databases whose route changes a client receives from `watch`.
+
+        `sequence` numbers the client's requests, so that one that arrives out of order is ignored.
+        """
 
     async def set_policy(self, policy: bytes, /) -> None:
         """Store a pickled routing policy, and send it to every client."""
@@ -112,7 +125,10 @@ class RegistryMethods(Protocol):
     async def page(
         self, pattern: str, after: str, limit: int, offset: int = 0, awake: bool = False, /
     ) -> DatabasePage:
-        """Return up to `limit` databases whose names match a GLOB pattern and sort after `after`."""
+        """Return up to `limit` databases whose names match a GLOB pattern and sort after the name `after`.
+
+        `offset` skips that many matches, and `awake` leaves out hibernating databases.
+        """
 
     async def locate(self, actor: str, /) -> str:
         """Return the name of the host actor that runs a primary or replica, or "" if none does."""
@@ -135,12 +151,12 @@ class RegistryMethods(Protocol):
         placement: str = "auto",
         /,
     ) -> DatabaseEntry:
-        """Create a database."""
+        """Create a database and return its catalogue entry. See `Registry.create` for the arguments."""
 
     async def ensure(
         self, name: str, location_hint: str, client_region: str, placement: str = "auto", /
     ) -> DatabaseEntry:
-        """Return a database, and create it if it does not exist."""
+        """Return the catalogue entry of the named database. First create the database if it does not exist."""
 
     async def wake(self, name: str, /) -> DatabaseEntry:
         """Start a database's primary if the database is hibernating, and return its catalogue entry."""
@@ -158,7 +174,10 @@ class RegistryMethods(Protocol):
         """Restore a deleted database from cold storage."""
 
     async def recover(self, name: str, gone: Sequence[str] = (), /) -> RebuiltDatabase:
-        """Rebuild a database that has lost its quorum."""
+        """Rebuild a database that has lost its quorum, from cold storage and the longest surviving log.
+
+        `gone` names the followers that are permanently lost.
+        """
 
     async def add_token(self, token: Token, /) -> None:
         """Store a token of the HTTP API."""
@@ -179,7 +198,10 @@ class RegistryMethods(Protocol):
         """Let raylite use a drained node again."""
 
     async def expand_followers_to_more_nodes(self) -> list[str]:
-        """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers."""
+        """Start followers on every node where that adds fault tolerance or serves a region that has none.
+
+        Return the names of the new followers.
+        """
 
     async def find_colocated_followers(self) -> dict[str, tuple[str, ...]]:
         """Return, by database name, the followers that should be replaced to spread the database over more nodes."""
@@ -203,13 +225,16 @@ class InternalRegistryMethods(Protocol):
         """Durably record which followers hold a database's log. Its next primary contacts them first."""
 
     async def members_of(self, database_id: str) -> Members | None:
-        """Return a database's last recorded members, or None if the database is unknown. They may be out of date.
+        """Return the followers last recorded as holding a database's log, or None if the database is unknown.
 
-        The members are a hint, and do not define a quorum.
+        The record may be out of date. It is a hint about whom to contact, and does not define a quorum.
         """
 
     async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
-        """Return the ids in `database_ids` of the databases whose membership the follower has certainly left."""
+        """Return those of `database_ids` in which `follower` is certainly no longer a member.
+
+        One follower actor holds the logs of many databases.
+        """
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
         """Ask to hibernate an idle database. Return whether its actors were stopped."""

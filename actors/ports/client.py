@@ -59,9 +59,9 @@ class SystemStartOptions:
     """The validated arguments of `raylite.init`, for a system that has to be started.
 
     Attributes:
-        simulated_region_names: The regions to simulate on an embedded node.
-        simulate_regions_on_any_node: Whether to simulate those regions on any other node too.
-        region_coordinates: The coordinates of the regions.
+        simulated_region_names: The regions to simulate on a Ray node that raylite starts itself.
+        simulate_regions_on_any_node: Whether to simulate those regions on an existing Ray node too.
+        region_coordinates: The geographic coordinates of the regions.
         config_overrides: The settings that the caller has set.
     """
 
@@ -76,7 +76,10 @@ class SystemStartOptions:
 
 
 class RayBackend(ClusterBackend, Protocol):
-    """The backend for a Ray cluster. A process has one, and reuses it after `close`. `path` is the data directory."""
+    """A client's interface for joining a Ray cluster, and for starting and inspecting raylite on it.
+
+    A process has one instance, and reuses it after `close`. Every `path` argument is the data directory.
+    """
 
     def can_join_cluster(self, path: Path, *, use_current: bool) -> bool:
         """Return whether `connect` would find a running Ray cluster, at `RAY_ADDRESS` or recorded in `path`.
@@ -89,13 +92,16 @@ class RayBackend(ClusterBackend, Protocol):
         """
 
     def connect(self, address: str | None, path: Path, cold: str = "") -> None:
-        """Connect this process to Ray, and start an embedded node if there is no cluster. See `raylite.init`."""
+        """Connect this process to Ray, and start a local Ray node if there is no cluster. See `raylite.init`."""
 
     def settings_of_running_system(self) -> Settings | None:
         """Return the settings of the system that runs in the connected cluster, or None. Blocks."""
 
     def start_system(self, path: Path, options: SystemStartOptions) -> Settings:
-        """Start a system. If several processes of one Ray cluster try, the first starts it and the others join it."""
+        """Start raylite's actors in the connected Ray cluster, and return the system's settings.
+
+        If several processes try at once, the first starts the system and the others join it.
+        """
 
     @property
     def owns_local_ray_node(self) -> bool:
@@ -108,7 +114,9 @@ class RayBackend(ClusterBackend, Protocol):
         """Make `close` leave Ray connected, because the program has replaced the connection with its own."""
 
     async def send_as_ray_call(self, actor: str, payload: WireMessage, seconds: float) -> WireMessage | None:
-        """Send a request to a dedicated actor as a Ray call, instead of over a stream connection.
+        """Send a request as a Ray actor call instead of over raylite's own socket, and return the response.
+
+        The target must have its own process, and not run inside a host actor.
 
         Raises:
             Unreachable: The request was not sent.
@@ -152,10 +160,10 @@ class QueryOutcome(Protocol):
 
 
 class InProcessReadCounter(Protocol):
-    """Counts a client's in-process reads of one replica."""
+    """Counts the queries that a client runs directly on a replica's file, without calling the replica actor."""
 
     def take_unreported_read_counts(self) -> InProcessReadCounts:
-        """Return the counts of in-process reads since the previous call."""
+        """Return and reset the statistics of the queries that the client ran directly on the replica's file."""
 
 
 class ReplicaFileReader(Protocol):
@@ -167,7 +175,7 @@ class ReplicaFileReader(Protocol):
 
     @property
     def unreported_read_counter(self) -> InProcessReadCounter:
-        """The counter of the in-process reads that have not been reported to the replica yet."""
+        """The counter of this reader's queries that have not yet been reported to the replica actor."""
 
     def read(self, query: Query, seen: Bookmark | None, /) -> tuple[QueryOutcome, Bookmark] | None:
         """Run a read on a state at least as new as the bookmark `seen`, and return its outcome and bookmark.

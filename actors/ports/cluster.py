@@ -51,15 +51,18 @@ class Cluster(Protocol):
     def actor_proxy(
         self, kind: Callable[..., ActorT], name: str, *, host: str = "", seconds: float = ...
     ) -> ActorT:
-        """Return a typed proxy for an actor, or for a primary or replica that runs in `host`.
+        """Return a proxy with the interface `kind` for the named actor. Its calls time out after `seconds`.
 
-        See `rpc.make_actor_proxy`.
+        For a primary or replica that runs inside a host actor, `host` is that host actor's name.
         """
 
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
-        """Start a host actor on `node` if that node is alive, or else in its region. See `start_primary`."""
+        """Start a host actor, which runs many primaries and replicas in one process.
+
+        It starts on `node` if that is alive, or else in `region`. See `start_primary` for the other arguments.
+        """
 
     async def host_names(self) -> Sequence[str]:
         """Return the names of all host actors, including those that await a restart."""
@@ -79,13 +82,19 @@ class Cluster(Protocol):
     async def start_replica(
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
     ) -> None:
-        """Start a database's dedicated replica in a region, unless it is running. See `start_primary`."""
+        """Start a database's replica in `region` as a Ray actor of its own, unless it is running.
+
+        See `start_primary` for `avoid` and `strictly`.
+        """
 
     async def kill_actor(self, actor: str) -> None:
         """Kill the named actor permanently, if it exists, and free its name."""
 
     async def dedicated_actor_names(self) -> Sequence[str]:
-        """Return the names of all dedicated primaries and replicas, including those that await a restart."""
+        """Return the names of the primaries and replicas that are Ray actors of their own.
+
+        Those that await a restart are included.
+        """
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
         """Return the named actor's state in Ray."""
@@ -115,17 +124,24 @@ class Cluster(Protocol):
         spare: bool,
         scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
-        """Scan the nodes' disks for follower journals, and start the followers that are new or have moved.
+        """Scan the nodes' disks for journals (followers' log files), and start new or moved followers.
 
-        `sites` holds the locations known so far. Also start followers on further nodes that raylite needs.
-        With `spare`, start new followers until five are present.
+        Followers are also started on any further nodes that raylite needs.
+
+        Args:
+            sites: The follower locations known so far.
+            spare: Whether to add followers until there are five, the number that each database needs.
+            scope: The nodes to scan besides those that already run a follower.
         """
 
     async def store_registry_members(self, members: Members) -> None:
         """Record which followers hold the catalogue's log, so that a starting registry contacts them first."""
 
     async def draining_nodes(self) -> Mapping[str, bool]:
-        """Return the ids of the draining nodes, each with whether Ray itself drains it. Some may be dead."""
+        """Map the id of each draining node to True if Ray is draining it, or to False if only raylite is.
+
+        Some of these nodes may be dead.
+        """
 
     async def set_node_drain_requested(self, node: str, is_requested: bool) -> None:
         """Record or withdraw a request to drain a node. The record outlives the registry and the node."""
@@ -141,7 +157,7 @@ class Cluster(Protocol):
 
 
 class ActorEnvironment(Protocol):
-    """The interface through which a primary, replica, follower or host uses its cluster and its process."""
+    """The interface through which a primary, replica, follower or host actor uses its cluster and its process."""
 
     @property
     def peers(self) -> PeerActorClient:
@@ -171,7 +187,8 @@ class ActorEnvironment(Protocol):
     def crash(self, error: BaseException) -> None:
         """End the actor after a fault, and have it restarted.
 
-        An actor with its own process never returns from this call. Any other actor is fenced before the call returns.
+        An actor with its own process never returns from this call. An actor that shares a process is fenced
+        (stops serving) before the call returns.
         """
 
 

@@ -38,12 +38,14 @@ _HOST_LOOKUP_BATCH_SECONDS: Final = 0.1
 
 
 class PeerActorClient:
-    """Finds and calls a system's actors by name. A hosted primary or replica is called through its host.
+    """Finds and calls a system's actors by name.
+
+    A primary or replica that runs inside a host actor is called through that host actor.
 
     Args:
         call_process: Calls a method of an actor that has its own process.
-        is_lookup_slow: Returns whether the cluster would be slow to find an actor, so that the routing actor should be
-            asked for its endpoint.
+        is_lookup_slow: Returns whether the cluster would be slow to find an actor by name. The routing
+            actor is then asked for that actor's endpoint.
     """
 
     def __init__(

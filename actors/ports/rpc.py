@@ -80,7 +80,10 @@ def is_actor_not_running_error(error: Unreachable) -> bool:
 
 @contextlib.contextmanager
 def outcome_unknown_if_unreachable(name: str) -> Generator[None]:
-    """Turn `Unreachable` into `OutcomeUnknown` around a call that changes a database, as the call may have run."""
+    """Convert `Unreachable` into `OutcomeUnknown` in a block that asks an actor to change the database `name`.
+
+    The actor may have made the change although no response arrived.
+    """
     try:
         yield
     except Unreachable as error:

@@ -38,9 +38,9 @@ Fewer missed passes can wait, because history expires a day at a time.
 
 
 class ArchiveMaintenance:
-    """Runs the background checks, snapshots and retention of one database's archive.
+    """Inspects a database's archive in cold storage, adds snapshots to it, and deletes its expired history.
 
-    While nothing is uploaded, this task only waits for the next retention pass.
+    While nothing is uploaded, only the periodic deletion (the retention pass) runs.
 
     Attributes:
         problem: What is wrong with the archive, or "".
@@ -102,7 +102,10 @@ class ArchiveMaintenance:
         self._snapshot_error = None
 
     async def run(self, on_retention: Callable[[], None]) -> None:
-        """Run archive checks, snapshots and retention passes as they become due, until cancelled."""
+        """Inspect the archive, take snapshots and delete expired history as each becomes due, until cancelled.
+
+        `on_retention` is called after each scheduled pass that looks for expired history.
+        """
         backoff, failures = (
             Backoff(limits.COLD_STORAGE_FIRST_RETRY_SECONDS, limits.COLD_STORAGE_MAX_RETRY_SECONDS),
             0,

@@ -60,9 +60,10 @@ class ArchiveManager:
         database_id: The database's id.
         source: The committed log.
         directory: The primary's directory.
-        past: The node's cache of earlier states.
-        clock_us: The clock that dates the log's entries.
-        defer: Send no request until the first upload is due. A host may be opening hundreds of databases.
+        past: The directory in which this node caches database files for time travel.
+        clock_us: The clock that timestamps the log's entries, in Unix microseconds.
+        defer: Do not contact cold storage until the first upload is due. A host actor may be opening
+            hundreds of databases.
     """
 
     def __init__(
@@ -211,10 +212,10 @@ class ArchiveManager:
     async def resume_archive_from_live_snapshot(
         self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
     ) -> None:
-        """Continue the archive from a snapshot of the live database. Nothing is deleted.
+        """Upload a snapshot of the live database, and resume log uploads from there. Nothing is deleted.
 
-        Readers follow the history that reaches the highest epoch, so this primary's epoch must be above that of any
-        conflicting entry in the archive.
+        If the archive holds conflicting histories, a restore uses the one with the highest epoch. This
+        primary's epoch must therefore exceed that of any conflicting entry.
         """
         async with _temporary_folder(self._primary_directory) as folder:
             taken = await take_snapshot()
@@ -324,7 +325,10 @@ class ArchiveManager:
         )
 
     async def create_fork(self, fork_id: str, goal: Bookmark) -> int:
-        """Create a fork's archive at the entry `goal`. Return that entry's time in microseconds. Safe to repeat."""
+        """Create the archive of a new database, `fork_id`, from this database's state at the log position `goal`.
+
+        Return that state's Unix time in microseconds. Safe to repeat.
+        """
         await self.flush(goal)
         manifest = await self._archive_read_worker.run_in_thread(
             partial(fork, self._archive_access.open_archive(), fork_id, goal, boottime)

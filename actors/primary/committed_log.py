@@ -46,7 +46,7 @@ class CommittedLog:
         return committed
 
     def bytes_committed_in_epoch(self) -> int:
-        """Return the size of the chunks that were committed in this epoch."""
+        """Return the number of bytes of log that this primary has committed in its epoch (Raft term)."""
         leader = self._replicator.core.leader
         assert leader is not None, "the takeover is complete"
         waiting = leader.chunk_window.chunks_in_range(
@@ -65,7 +65,11 @@ class CommittedLog:
         return history.epoch_table
 
     async def contains_position(self, position: Bookmark) -> bool:
-        """Return whether the log contains this position, or True if that can no longer be determined."""
+        """Return whether the entry at `position` belongs to this log's history.
+
+        If the followers no longer hold the entry, its digest may be unknown. A matching epoch and sequence
+        number then count as True.
+        """
         history = self._replicator.core.log_history
         assert history is not None, "the takeover is complete"
         if not history.contains(position):

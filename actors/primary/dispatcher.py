@@ -163,7 +163,10 @@ class QueryDispatcher:
         return response
 
     async def run(self, job: InternalWriteJob) -> tuple[JobResult, Bookmark]:
-        """Run an internal write job. Return its result and bookmark, once every log entry that it saw is committed."""
+        """Run a write that is not a client's SQL query, such as an import or a restore.
+
+        Return its result and bookmark, once every log entry that it wrote or could have read is committed.
+        """
         self._admit_query(job.query.bookmark)
         future: asyncio.Future[tuple[JobResult, Bookmark]] = self._loop.create_future()
         self._internal_write_job_futures[job] = future
@@ -381,7 +384,10 @@ class QueryDispatcher:
         return self.checkpointer.wal_limit_error()
 
     def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
-        """Return a log position that covers every commit that a read has seen. Waits for a commit in progress."""
+        """Return a log position at or after every SQLite commit that a read connection may have seen.
+
+        If a commit is in progress, wait for it, at most until `deadline`.
+        """
         return self._primary_file.wait_for_max_visible_position(deadline)
 
     def writer_change_counters(self) -> WriterChangeCounters:
@@ -389,7 +395,10 @@ class QueryDispatcher:
         return self._primary_file.engine.change_counters
 
     def is_committing(self) -> bool:
-        """Return whether a read could see a commit that has no log entry yet."""
+        """Return whether the writer is running a job or finishing a SQLite commit.
+
+        A read could then see committed data that has no entry in the replicated log yet.
+        """
         commits = self._primary_file.engine.commit_notifier
         return self.writer.is_executing or commits.finished_commit_count < commits.started_commit_count
 

@@ -21,10 +21,10 @@ from raylite.policies.system import Settings, primary_or_replica_directory
 
 
 async def supply_known_commit_to_takeover(takeover: Takeover, service: ActorService, name: str) -> None:
-    """Find the newest log entry that is provably committed, and pass it to a starting primary's takeover.
+    """Tell a starting primary's takeover (leader election) the newest entry that is provably committed.
 
-    The proof comes from local database files or cold storage. They are read only if the takeover cannot
-    trust its quorum of followers.
+    The proof comes from local database files or cold storage. They are read only if the quorum cannot be
+    trusted, because its followers have restarted and their disks may have been restored to an older state.
     """
     takeover.is_min_log_position_pending = True
     while takeover.adopted_log is None:
@@ -41,7 +41,10 @@ async def supply_known_commit_to_takeover(takeover: Takeover, service: ActorServ
 
 
 async def find_newest_committed_entry(service: ActorService, database_id: str) -> Bookmark | None:
-    """Return the newest entry in this node's database files or in cold storage. Skip a source that fails or is slow."""
+    """Return the newest log position that this node's database files or cold storage prove to be committed.
+
+    A source that fails or is slow is skipped. Return None if no position is found.
+    """
     directory = service.data_subdirectory(primary_or_replica_directory(database_id, "primary")).parent
     entries: list[Bookmark] = []
     with suppress(Error, TimeoutError):
@@ -52,9 +55,9 @@ async def find_newest_committed_entry(service: ActorService, database_id: str) -
 
 
 def _commit_positions_in_local_files(directory: Path) -> list[Bookmark]:
-    """Return the log position that each database file under `directory` has recorded.
+    """Return the log position in the metadata of each database file under `directory`.
 
-    A reboot invalidates a file, but its record still proves that the entry was committed.
+    After a reboot a database file is not trusted, but its metadata still proves that position committed.
     """
     entries: list[Bookmark] = []
     with suppress(OSError):

@@ -36,7 +36,11 @@ async def request_hibernation_when_idle(
 
 
 async def upload_log_and_check_quiescent(leader: Leader, archiving: ArchiveManager | None) -> bool:
-    """Upload the committed log. Return True if no uncommitted entry, follower repair or log conflict remains."""
+    """Upload the committed log to cold storage, and return whether the primary may hibernate.
+
+    It may not if the upload fails, an entry is uncommitted or newly committed, a follower is being
+    repaired, or a follower's log conflicts with the primary's.
+    """
     if (
         leader.is_rejoining_or_replacing_follower
         or leader.conflicting_follower_commits

@@ -90,7 +90,8 @@ class LogReader:
     ) -> m.Chunks:
         """Return a follower's reply without the log chunks that are not committed.
 
-        `agreed` is where the leader's in-memory log started when the follower's log was found to match the leader's.
+        The chunks follow the position `after`. The follower's log is known to match the leader's up to
+        `agreed`, where the leader's in-memory log started when the read began.
         """
         chunks = await asyncio.to_thread(parse_chunks_metadata, after, reply.chunks)
         leader = self._primary_state_machine.leader

@@ -211,9 +211,10 @@ RequestSender = Callable[[str, WireMessage], Awaitable[WireMessage | None]]
 
 
 class MemberDiscovery:
-    """Discovers the current membership during a takeover, in case the primary was started with an outdated one.
+    """Finds a database's current followers while a new primary is trying to win a quorum.
 
-    Followers may have rejoined or been replaced since the registry recorded them. The newest log decides.
+    The primary starts with the registry's record of the membership, but followers may have rejoined or been
+    replaced since. The membership in the most up-to-date follower log takes precedence.
     """
 
     def __init__(
@@ -222,7 +223,7 @@ class MemberDiscovery:
         self._takeover, self._registry_client, self._send_request = takeover, registrar, send_request
 
     async def run(self) -> None:
-        """Inspect the followers periodically, until a quorum has accepted the primary."""
+        """Periodically read the membership from the followers' logs, until a quorum has accepted the primary."""
         while not self._has_takeover_succeeded():
             await asyncio.sleep(limits.MEMBERSHIP_LOOKUP_DELAY_SECONDS)
             if self._has_takeover_succeeded():
@@ -253,10 +254,10 @@ class MemberDiscovery:
 
 
 class FollowerRejoiner:
-    """Adds followers back to the membership, one at a time, after disk loss or corruption has destroyed their log.
+    """Adds followers back to the membership, one at a time, after disk loss or corruption destroyed their log.
 
-    A follower that has forgotten its incarnation has no vote, and never regains that incarnation. It joins under a new
-    one.
+    A member is identified by its incarnation, an id that is lost with the log. Such a follower therefore
+    has no vote until it joins as a new member, with a new incarnation.
     """
 
     def __init__(self, replicator: Replicator) -> None:

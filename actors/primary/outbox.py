@@ -86,7 +86,10 @@ class PeerOutbox:
         self._is_sending_queued_appends = False
 
     async def _load_log_chunks_for_append(self, ship: SendAppend) -> list[bytes] | None:
-        """Load the message's chunks. Return None if a chunk has left the replication window or its WAL restarted."""
+        """Return the encoded log chunks for an append message, from memory or from SQLite's WAL.
+
+        Return None if the primary no longer keeps one of them, or a WAL restart has overwritten it.
+        """
         chunks: list[bytes] = []
         for ordinal in range(ship.first_chunk_ordinal, ship.end_chunk_ordinal):
             if ordinal < self._recent_log_chunks.first_ordinal:

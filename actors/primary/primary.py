@@ -78,7 +78,10 @@ from raylite.policies.system import PrimaryConfig, Settings, primary_name, prima
 
 
 class Primary(ActorService):
-    """One database's primary for one epoch, from its start until it is fenced or stopped."""
+    """The leader of one database: it runs the writes in SQLite, and replicates them to followers and replicas.
+
+    An instance serves one epoch (Raft term), from its start until it is fenced or stopped.
+    """
 
     def __init__(
         self,
@@ -323,9 +326,9 @@ class Primary(ActorService):
         return await self._follower_replacer.replace(follower, other)
 
     async def current_members(self) -> tuple[str, ...]:
-        """Return the names of the followers, or () if the membership is not certain.
+        """Return the names of the followers, or () if the primary has no lease or the membership is changing.
 
-        Unlike `status`, this renews the lease of a hosted primary.
+        Unlike `status`, this renews the lease of a primary in a host actor, which lets it expire while idle.
         """
         leader = self._leader_state()
         if (
@@ -353,7 +356,8 @@ class Primary(ActorService):
     async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
         """Accept the loss of committed entries that this primary's log lacks, and reset conflicting followers.
 
-        Return messages that say what was done. See `LogConflictResolver`.
+        `others` names followers to check besides the members. Return messages that say what was done. See
+        `LogConflictResolver`.
         """
         if self.replicator is None:
             raise NotPrimary(self.config.database, 0)
@@ -453,9 +457,9 @@ class Primary(ActorService):
         )
 
     def begin_epoch(self, adopted: AdoptedLog) -> None:
-        """Append the new epoch's first log entry, once a quorum of followers has accepted this primary.
+        """Append the empty first log entry of the new epoch, once a quorum of followers has accepted this primary.
 
-        The entry continues the log that was chosen in the takeover.
+        `adopted` describes the follower log that this primary chose to continue.
         """
         self._log_entry_writer = LogEntryWriter(
             adopted.epoch, adopted.tail, adopted.tail_time_us, self._log_timestamp_us
@@ -463,15 +467,18 @@ class Primary(ActorService):
         self._replicate_log_chunks([self._log_entry_writer.create_empty_entry()])
 
     def _log_timestamp_us(self) -> int:
-        """Return the timestamp for new log entries, from the clock on which most followers agree."""
+        """Return the timestamp for new log entries, in Unix microseconds.
+
+        It follows the clocks of a majority of followers or, until those are known, this machine's clock.
+        """
         leader = self.replicator.core.leader if self.replicator else None
         clock_us = leader.monotonic_to_unix_offset_us if leader else None
         return wall_us() if clock_us is None else clock_us + int(boottime() * 1e6)
 
     def start_log_replay(self, position: Bookmark) -> None:
-        """Start to replay the log into the database file, up to this epoch's first entry, and then open the file.
+        """In the background, replay the log into the database file up to `position`, and then open the file.
 
-        That entry is now committed, with all entries before it.
+        `position` is this epoch's first entry, which is now committed with all entries before it.
         """
         self.spawn(self._open_database(position))
 

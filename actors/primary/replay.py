@@ -62,11 +62,11 @@ async def recover_database_file(
     database_id: str,
     position: Bookmark,
 ) -> DatabaseFileGeneration:
-    """Bring the database file to exactly the committed entry `position`, and return the file's generation.
+    """Bring the database file to exactly the committed log entry `position`, and return the file.
 
-    The existing file is used if the log contains its recorded digest and its state is certain. Otherwise the file is
-    rebuilt from the start of the log or from cold storage. Errors from reading the followers' logs or cold storage
-    propagate.
+    The existing file is reused if it is known to be intact and its last applied entry is in the log.
+    Otherwise it is rebuilt from the start of the log or from cold storage. `read` reads the followers'
+    logs, and `catch_up` replays cold storage. The errors of both propagate.
     """
     generation = await threads.run_in_thread(
         DatabaseFileGeneration.take_over_previous_file, directory, database_id
@@ -103,10 +103,10 @@ async def _replay_log_to_position(
 async def _replay_from_cold_storage(
     read: LogChunkReader, catch_up: ArchiveReplay, generation: DatabaseFileGeneration, base: Bookmark
 ) -> DatabaseFileGeneration:
-    """Advance the file to the newest entry in cold storage.
+    """Replay cold storage into the database file, up to an entry from which the followers' logs continue.
 
-    The log lacks that entry if the followers were restored to an older state. The file then advances to `base`, after
-    which the followers' logs start.
+    That is normally the newest archived entry. Followers that were restored to an older state lack it. The
+    file is then brought to `base`, the position after which their logs start.
     """
     behind = generation.applied_position
     with suppress(Unreachable):

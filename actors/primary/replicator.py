@@ -61,9 +61,9 @@ class Replicator:
     """Sends a primary's log to its followers and replicas for one epoch. Call all methods on the event loop.
 
     Attributes:
-        is_idle: Whether this is a hosted primary without work, in which case no timer is running.
-        membership_review_wakeups: Events that are set when the members may need attention. See
-            `request_membership_review`.
+        is_idle: Whether the heartbeat timer is paused. A primary in a shared host actor pauses it while
+            there is no work.
+        membership_review_wakeups: The events that wake the tasks that rejoin and replace followers.
     """
 
     def __init__(
@@ -145,7 +145,10 @@ class Replicator:
             self.resume_replication()
 
     async def has_lease(self) -> bool:
-        """Return whether the primary's lease is valid now. A hosted primary first tries to renew an expired lease."""
+        """Return whether the primary's lease is valid now.
+
+        A primary in a shared host actor lets its lease expire while idle, so it first tries to renew it.
+        """
         leader, now = self.core.leader, boottime()
         if leader is not None and self.core.omits_periodic_heartbeats and not leader.holds_lease(now):
             decided = asyncio.Event()
@@ -193,7 +196,7 @@ class Replicator:
         self._execute_effects(self.core.change_members(self.core.members.current, boottime()))
 
     async def send_request(self, member: Member, message: m.Join | m.InspectLog) -> WireMessage | None:
-        """Send a request to a follower, whatever its incarnation, and return the response.
+        """Send a request to a member's follower actor, even if that has lost its log, and return the response.
 
         Raises an `Error` if the follower is not connected or the call fails.
         """
@@ -269,7 +272,10 @@ class Replicator:
     # Effects
 
     def _execute_effects(self, effects: Sequence[core.Effect]) -> None:
-        """Execute the effects from `PrimaryStateMachine` in order. Each append is flushed before the next is built."""
+        """Carry out, in order, the actions that `PrimaryStateMachine` has returned, such as sending messages.
+
+        Each append message is written to the network before the next is built.
+        """
         for effect in effects:
             match effect:
                 case SendQueryResponse():

@@ -41,7 +41,8 @@ class RestoreJob(InternalWriteJob):
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         """Replace the database's content with the source file's.
 
-        Raises `refusal`, if there is one, or SQLite's error. Nothing has changed in either case.
+        `refusal` is the error with which the primary currently rejects writes, or None. This raises that error,
+        if there is one, or SQLite's error. Nothing has changed in either case.
         """
         if refusal is not None:
             raise refusal.with_traceback(None)

@@ -24,10 +24,10 @@ from raylite.policies.system import PrimaryConfig
 def create_primary_state_machine(
     config: PrimaryConfig, directory: DatabaseDirectory, lease_seconds: float, *, hosted: bool
 ) -> PrimaryStateMachine:
-    """Create a primary's replication state machine.
+    """Create a primary's replication state machine. `hosted` says whether it runs in a shared host actor.
 
-    A primary in a shared host actor starts above the epoch that its local database file has recorded,
-    which saves a round trip in the takeover.
+    Such a primary proposes an epoch above the one that its local database file has recorded, which saves a
+    round trip in the leader election.
     """
     core = PrimaryStateMachine(
         config.database_id,

@@ -149,7 +149,9 @@ class TimeTravel:
         return await take_snapshot(self._startup_gate, self._database_id, "")
 
     async def verify_restore(self) -> Verified:
-        """Compare the whole database with a restore from cold storage at the same entry. See `cold.past.compare_restore_with_live_file`.
+        """Compare the whole database with a restore from cold storage at the same entry.
+
+        See `cold.past.compare_restore_with_live_file`.
 
         If the primary's own file turns out to be corrupt, the primary discards it.
         """

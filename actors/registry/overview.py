@@ -58,7 +58,8 @@ class ClusterOverviewBuilder:
     def provisional_tolerance_warning(self) -> str:
         """A warning that the reported fault tolerance is provisional, or "" if it is not.
 
-        An overview that needs the unfinished first audit of the followers' logs says that no node may be lost.
+        A new registry first checks which followers hold each database's log. With many databases that takes a
+        while, and overviews meanwhile say that no node may be lost.
         """
         if self._reported_provisional_tolerance and not self._follower_log_audit.first_scan_done.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
@@ -67,9 +68,10 @@ class ClusterOverviewBuilder:
     async def build(
         self, registry_id: str, members: Members, hosts: Sequence[str], *, has_quorum: bool
     ) -> SystemOverview:
-        """Return the actors that should run, and how many nodes may be lost.
+        """Return the actors that should run, and the number of node failures that the system tolerates.
 
-        Without a quorum, use the last known catalogue, so that the caller can still see which actors are down.
+        `registry_id`, `members` and `has_quorum` describe the catalogue's own database. Without a quorum, the
+        entries that were last read are used, so that the caller can still see which actors are down.
         """
         present, catalogue, awake = (
             await self._node_surveyor.followers_on_live_nodes(),
@@ -150,7 +152,11 @@ class ClusterOverviewBuilder:
 def _compute_fault_tolerance(
     holder_sets: Collection[frozenset[str]], present: Sequence[FollowerLocation]
 ) -> tuple[int, bool]:
-    """Return how many nodes may be lost, and whether some database's followers could be spread over more nodes."""
+    """Return how many nodes may fail, and whether some database's followers could be spread over more nodes.
+
+    Each of `holder_sets` names the followers that hold one database's log. `present` has the locations of
+    the followers on live nodes.
+    """
     tolerated = min(
         tolerated_node_losses([site for site in present if site.follower in names], limits.FOLLOWERS)
         for names in holder_sets
@@ -162,10 +168,11 @@ def _compute_fault_tolerance(
 async def find_followers_holding_logs(
     dial: ConnectToFollower, databases: Mapping[str, Members]
 ) -> Mapping[str, set[str]]:
-    """Return by database id the followers that respond, hold the log, and are members according to the newest log.
+    """Return, by database id, the responding followers that hold the database's log and are its members.
 
-    A follower that has lost its disk or dropped the database is left out. `databases` has the members from the
-    catalogue, which may have rejoined with new incarnations since.
+    `databases` has the catalogue's memberships, which only say whom to ask, because followers may have
+    rejoined since. The most up-to-date log decides who is a member. A follower that has lost its disk or
+    dropped the database is left out.
     """
     holder_sets: dict[str, dict[str, m.LogStatus]] = {database: {} for database in databases}
     followers = sorted({one.follower for members in databases.values() for one in members.current})

@@ -247,9 +247,10 @@ class Registry:
     # Startup and background tasks
 
     async def ready(self) -> int:
-        """Wait until the catalogue is open and return its primary's epoch, or raise `Unreachable`.
+        """Wait until the catalogue of databases is open, and return the epoch (Raft term) of its primary.
 
         If the catalogue has no quorum, wait a limited time for one, because killed followers restart quickly.
+        Raises `Unreachable` if the catalogue does not open in time.
         """
         await self._wait_until_catalogue_open()
         until = boottime() + limits.CONFIRM_SECONDS
@@ -343,7 +344,10 @@ class Registry:
     # Reading the catalogue
 
     async def lookup(self, name: str) -> DatabaseEntry:
-        """Return the database with this id or name, and finish its creation if needed. Raises `DatabaseNotFound`."""
+        """Return the catalogue entry of the database with this id or name, or raise `DatabaseNotFound`.
+
+        If the database's log has not been created on its followers yet, create it first.
+        """
         await self.ready()
         entry = await self._catalogue.get_by_id_or_name(name)
         if entry.members is not None:
@@ -478,12 +482,14 @@ class Registry:
         return await self.lookup(name)
 
     async def wake(self, name: str) -> DatabaseEntry:
-        """Return a database's active entry, and start its primary if it hibernates. The primary may not be open yet.
+        """Start a database's primary if the database hibernates, and return its catalogue entry.
+
+        The primary may not have opened the database yet.
 
         Raises:
             DatabaseNotFound: The database does not exist.
-            Overloaded: The hosts of its region are full.
-            Unreachable: The database must wait for its turn, or may have been started.
+            Overloaded: The host actors of its region are full.
+            Unreachable: The database is still waiting to start, or it is unknown whether it has started.
         """
         await self.ready()
         return await self._database_waker.wake(name)
@@ -540,9 +546,9 @@ class Registry:
         return entry
 
     async def open_replica(self, name: str, region: str) -> None:
-        """Start a database's on-demand replica in a region, when a session first reads there.
+        """Start a database's replica in `region`, because a client session reads there for the first time.
 
-        Do nothing if the database has no on-demand replica in that region.
+        Do nothing unless the database is active, and its replica in that region is one that starts on demand.
         """
         await self.ready()
         if (
@@ -568,14 +574,15 @@ class Registry:
         await self._route_publisher.flush()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:
-        """Restore a deleted database, given by id or name, from cold storage. Return an existing one unchanged.
+        """Restore a deleted database, given by id or name, from cold storage, and return its catalogue entry.
 
-        The restored database has a new id, and `lookup` also finds it by its former one.
+        The restored database is named `new_name`, if given. It has a new id, and `lookup` also finds it by
+        its former one. A database that was not deleted is returned unchanged.
 
         Raises:
-            DatabaseNotFound: No such database exists or was deleted.
+            DatabaseNotFound: Neither an existing nor a deleted database has this id or name.
             DatabaseExists: Another database has the name by now.
-            NotAllowed: Cold storage has no data of it.
+            NotAllowed: Cold storage has no data of it, or `new_name` would rename an existing database.
         """
         await self.ready()
         async with self._undelete_lock:
@@ -697,9 +704,9 @@ class Registry:
     async def choose_replacement_follower(
         self, database_id: str, beside: Sequence[str], without: Sequence[str]
     ) -> str:
-        """Choose a follower to replace a member of a database, or return "".
+        """Return the name of a follower to replace one in a database's Raft group, or "" if there is none.
 
-        See `InternalRegistryMethods.choose_replacement_follower`.
+        `beside` names the followers that stay. `without` names those that must not be chosen.
         """
         await self.ready()
         entry = await self._find_database(database_id)
@@ -707,7 +714,7 @@ class Registry:
         return await self._log_bootstrapper.choose_replacement_follower(database_id, near, beside, without)
 
     async def record_members(self, database_id: str, members: Members) -> None:
-        """Record a database's members after a membership change. See `InternalRegistryMethods.record_members`."""
+        """Durably record which followers hold a database's log, after a Raft membership change."""
         await self.ready()
         if database_id == self._catalogue_database_id:
             await self._cluster.store_registry_members(members)
@@ -716,7 +723,10 @@ class Registry:
             self._follower_log_audit.record_database_follower_set(members)
 
     async def members_of(self, database_id: str) -> Members | None:
-        """Return a database's recorded members, or None. For the catalogue's database, return every follower."""
+        """Return the followers last recorded as holding a database's log, or None if there is no record.
+
+        For the database that stores the registry's catalogue, return every follower in the cluster.
+        """
         if database_id == self._catalogue_database_id:
             return Members(
                 tuple(Member(site.follower, "") for site in self._node_surveyor.follower_locations)
@@ -726,7 +736,10 @@ class Registry:
         return entry.members if entry else None
 
     async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> tuple[str, ...]:
-        """Return the ids of those databases in which a follower is certainly no longer a member."""
+        """Return those of `database_ids` whose Raft groups certainly no longer include `follower`.
+
+        One follower actor holds the logs of many databases.
+        """
         await self.ready()
 
         async def is_former(database_id: str) -> bool:
@@ -746,7 +759,10 @@ class Registry:
         return tuple(one for one, former in zip(database_ids, found, strict=True) if former is True)
 
     async def expand_followers_to_more_nodes(self) -> list[str]:
-        """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers."""
+        """Start followers on the nodes where they add fault tolerance or serve a region that has none.
+
+        Return the names of the new followers.
+        """
         await self.ready()
         return await self._node_surveyor.expand_followers_to_more_nodes()
 
@@ -820,20 +836,30 @@ class Registry:
         await self.primary.flush()
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
-        """Quiesce the catalogue's primary. See `Primary.quiesce`."""
+        """Make the catalogue's primary stop serving, if it has been idle for `idle_seconds`.
+
+        Return its Raft membership, or None if it continues to serve. See `Primary.quiesce`.
+        """
         return await self.primary.quiesce(database_id, idle_seconds, compacts)
 
     async def replace_follower(self, follower: str, other: str = "") -> str:
-        """Replace one of the catalogue's followers. See `Primary.replace_follower`."""
+        """Replace `follower` in the catalogue's Raft group with `other`, or with an automatic choice if "".
+
+        Return the new follower's name, or "" if `follower` was not a member.
+        """
         return await self.primary.replace_follower(follower, other)
 
     async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
         """Reset the followers whose copies of the catalogue's log conflict with its primary's.
 
-        Entries that the primary's log lacks are lost. See `Primary.resolve_follower_conflicts`.
+        Entries that the primary's log lacks are lost. `others` names followers to check besides the current
+        members. Return messages for the operator.
         """
         return await self.primary.resolve_follower_conflicts(others)
 
     async def resolve_cold_storage_conflict(self, take: bool) -> list[str]:
-        """Resolve a conflict between the catalogue and cold storage. See `Primary.resolve_cold_storage_conflict`."""
+        """Report whether cold storage holds a history of the catalogue that conflicts with its primary's.
+
+        With `take`, supersede that history with the primary's. Return messages for the operator.
+        """
         return await self.primary.resolve_cold_storage_conflict(take)

@@ -159,10 +159,10 @@ class ReplicaDatabase:
                 return file
 
     def _load_from_cold_storage(self, directory: DatabaseDirectory) -> tuple[DatabaseFileGeneration, bool]:
-        """Bring the existing file up to date from cold storage. Also return whether cold storage added anything.
+        """Bring the database file up to date from cold storage. Return the file, and whether its position changed.
 
-        The primary's stream supplies the rest. Cold storage that is unreachable, denied or corrupt is
-        therefore ignored here. The stream reports a problem if the followers lack those entries too.
+        Cold storage that is unreachable, denied or corrupt is ignored here, because the primary streams the
+        missing log entries. That stream reports a problem if the followers lack those entries too.
         """
         generation = DatabaseFileGeneration.take_over_previous_file(directory, self._database_id)
         settings, before = self._settings, generation.applied_position
@@ -207,7 +207,10 @@ class ReplicaDatabase:
         return self._directory.path
 
     async def take_snapshot(self) -> tuple[Snapshot, Bookmark]:
-        """Return a read snapshot and its exact bookmark. It is taken on the one thread that makes entries visible."""
+        """Return a read snapshot of the database, and the position of the last log entry that it includes.
+
+        The two match, because the snapshot is taken on the one thread that makes entries visible.
+        """
         file = self._file
         if file is None or self.is_closing:
             raise Unreachable(f"database {self._database_name!r}", "the replica is stopping")
@@ -233,7 +236,7 @@ class ReplicaDatabase:
     def wait_for_max_visible_position(self, _deadline: float) -> Bookmark:
         """Return a log position at or after the newest entry that a finished read can have seen.
 
-        The position rises before an entry becomes visible. See `read_pool.DatabaseStateProvider`.
+        A replica need not wait, because it advances this position before it makes an entry visible.
         """
         assert self._file is not None, "the file is opened before the read pool"
         return self._file.max_visible_position
@@ -447,9 +450,9 @@ class VisibleLogPositionTracker:
             self._lag_measured_at = boottime()
 
     async def wait_for_bookmark(self, bookmark: Bookmark, can_serve: Callable[[], bool]) -> bool:
-        """Wait briefly until the bookmark's entry is visible and the replica can serve.
+        """Wait until readers see the log up to the position `bookmark`, and `can_serve` returns True.
 
-        Return whether that happened.
+        Return False if that does not happen within `limits.BOOKMARK_WAIT_SECONDS`.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.BOOKMARK_WAIT_SECONDS):

@@ -118,9 +118,9 @@ class ReplicaFile:
 
     @classmethod
     def open(cls, directory: DatabaseDirectory, database_id: str) -> ReplicaFile:
-        """Open the database file in `directory` as a new `DatabaseFileGeneration`, at its last recorded log position.
+        """Open the replica's database file in `directory`, at the log position that was last recorded for it.
 
-        The database starts empty if the directory has no valid `DatabaseFileMetadata`.
+        The database starts empty if the directory has no valid record (`DatabaseFileMetadata`).
         """
         return cls(DatabaseFileGeneration.take_over_previous_file(directory, database_id))
 
@@ -157,11 +157,11 @@ class ReplicaFile:
         return self._wal_appender.size_bytes
 
     def append(self, chunks: Sequence[Chunk], encoded: Sequence[bytes | memoryview]) -> None:
-        """Append log chunks to the WAL, invisibly to readers. An entry can arrive over several calls.
+        """Append chunks of log entries to the WAL, invisibly to readers. An entry can span several calls.
 
-        `chunks` describes `encoded`, and the caller has checked that they are consecutive. Raises
-        `StorageFull`, or `Corrupt` if a chunk cannot be applied. The chunks before the failed one stay
-        appended.
+        `encoded` holds each chunk's bytes, and `chunks` its metadata. The caller has checked that they are
+        consecutive. Raises `StorageFull` if the disk is full, or `Corrupt` if a chunk cannot be applied. The
+        chunks before the failed one stay appended.
         """
         self._check_usable()
         for chunk, one in zip(chunks, encoded, strict=True):
@@ -172,10 +172,12 @@ class ReplicaFile:
             self._append_chunk(chunk.position, header, pages)
 
     def publish(self, position: Bookmark) -> None:
-        """Make the log visible up to a complete, committed entry. Every later read snapshot includes it.
+        """Make the appended log visible to new readers up to `position`, the end of a committed entry.
 
-        `max_visible_position` is raised first. Until the file has passed `min_consistent_position`, this only records
-        the position. Raises `Corrupt` if the entry is not pending, or `min_consistent_position` is not in this log.
+        `max_visible_position` advances first. If an earlier process left entries partly written, nothing
+        becomes visible until `position` reaches the last of them, `min_consistent_position`.
+
+        Raises `Corrupt` if the entry was not appended, or `min_consistent_position` is not in this log.
         """
         self._check_usable()
         count = self._count_pending_chunks_up_to(position)
@@ -193,7 +195,7 @@ class ReplicaFile:
                 self._position_file_writer.set_visible_position(position)
 
     def truncate(self, position: Bookmark) -> None:
-        """Discard the log chunks after `position`. Raise `Corrupt` if any of them has been published."""
+        """Discard the log chunks after `position`. Raise `Corrupt` if any is committed or visible to readers."""
         self._check_usable()
         count = self._count_pending_chunks_up_to(position)
         if count < self._committed_unpublished_chunk_count:
@@ -212,10 +214,10 @@ class ReplicaFile:
         return self.published_position
 
     def checkpoint(self) -> bool:
-        """Copy the published entries into the database file. Return whether the WAL no longer holds any of them.
+        """Copy the log entries that readers see from the WAL into the database file.
 
-        Waits up to `limits.CHECKPOINT_WAIT_SECONDS` for readers whose snapshots need the WAL. Raises
-        `StorageFull`.
+        Return whether the WAL no longer holds any of them. Waits up to `limits.CHECKPOINT_WAIT_SECONDS` for
+        readers whose snapshots need the WAL. Raises `StorageFull` if the disk is full.
         """
         self._check_usable()
         if not self.is_consistent:
@@ -461,8 +463,8 @@ class WriteLockGuard:
     def checkpoint_wal(self) -> bool:
         """Copy the WAL into the database file as far as readers allow. Return whether all of it was copied.
 
-        This retries briefly. Nothing is published meanwhile, so even overlapping readers soon all have the
-        newest state.
+        This retries briefly. No new commit becomes visible meanwhile, so readers that start later have the
+        newest snapshot and do not block the checkpoint.
         """
         self._connection.execute("PRAGMA synchronous=OFF")
         until = boottime() + limits.CHECKPOINT_WAIT_SECONDS

@@ -109,11 +109,11 @@ class PositionFileWriter:
 
 
 class InProcessReplica:
-    """A client's view of a replica's file on the same node. Any thread of the process that opened it may read.
+    """Lets a client read the file of a replica on its node directly, from any thread of the client's process.
 
-    A process has only one generation of a replica's database open at a time. The generations share one file,
-    and SQLite keeps one state per file and process, with the WAL that it opened first. `_sqlite_engines` holds all
-    open connections.
+    A restarted replica keeps its database file but gets a new WAL. SQLite keeps one state per file and
+    process, with the WAL that it opened first. All connections to the old replica (`_sqlite_engines`) must
+    therefore close before the process opens the new one.
     """
 
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
@@ -190,10 +190,11 @@ class InProcessReplica:
     def read(
         self, query: Query, seen: Bookmark | None, seconds: float = limits.IN_PROCESS_READ_TIMEOUT_SECONDS
     ) -> tuple[ExecutionResult, Bookmark] | None:
-        """Run a read within `seconds`, and return its result and a bookmark that covers everything it saw.
+        """Run a read with a timeout of `seconds`. Return its result and a log position that covers all it saw.
 
-        Returns None if the file may not have reached the client's bookmark `seen`, or if the query must go to
-        the replica actor. Only that actor can tell whether a bookmark of an earlier epoch is still valid.
+        Return None if the query must go to the replica actor instead: it writes or fails, or the file may be
+        behind `seen`, the newest position that the client has seen. Only that actor can tell whether a
+        position of an earlier epoch is still valid.
         """
         reader = self._acquire_reader()
         if reader is None:
@@ -268,7 +269,10 @@ class InProcessReplica:
             return None
 
     def _read_log_position(self, at: int) -> Bookmark | None:
-        """Read a position from the position file. Return None if it is unset, or every read of it was torn."""
+        """Read the log position at byte offset `at` of the file in which the replica publishes its progress.
+
+        Return None if the position is unset, or a concurrent write tore every attempt to read it.
+        """
         for _ in range(_MAX_TORN_POSITION_READ_ATTEMPTS):
             first = self._position_file_mmap[at : at + PACKED_BOOKMARK_BYTES]
             # The writer stores the first copy last. This load must precede those of the second copy and the WAL-index.

@@ -20,7 +20,10 @@ _FIRST_LATENCY_BUCKET_BOUND_MS: Final = 1000 * 2.0**FIRST_LATENCY_BUCKET_LOG2_SE
 
 
 class ReadCounter:
-    """Accumulates statistics of read queries in bounded memory until `take_unreported_read_counts` collects them. It is thread-safe."""
+    """Accumulates statistics of read queries in bounded memory until `take_unreported_read_counts` collects them.
+
+    It is thread-safe.
+    """
 
     def __init__(self) -> None:
         self._query_statistics = InProcessReadCounts()

@@ -138,9 +138,10 @@ class Replica(ActorService):
         self._file_open_finished_event.set()
 
     async def _check_primary_has_position(self, position: Bookmark) -> Bookmark | None:
-        """Ask the primary whether its log has `position`. Return None if so, or else where that log starts.
+        """Ask the primary whether its log has `position`, up to which the file was restored from cold storage.
 
-        Without a response, trust cold storage and return None, so that a partitioned region can still read.
+        Return None if it does, or else the position at which the primary's log starts. Without a response,
+        trust cold storage and return None, so that a partitioned region can still read.
         """
         request = m.ReadChunks(self.config.database_id, "", position, 0)
         with suppress(TimeoutError):
@@ -256,7 +257,11 @@ class Replica(ActorService):
         return self.query_responder.build_response(query, execution, position, request.arrived_at)
 
     async def _serve_after_wait_or_forward(self, query: Query) -> WireMessage | None:
-        """Serve a query that must wait for its bookmark, reads a past state, or must be forwarded to the primary."""
+        """Return the response to a query that the replica cannot serve at once.
+
+        A time-travel query runs on a restored file. Another read waits until the replica reaches the query's
+        bookmark. If that is not possible, or the query asks for the primary, it is forwarded there.
+        """
         with self.idle_timer.track_query(query):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
@@ -299,7 +304,10 @@ class Replica(ActorService):
             self.crash_soon(error)
 
     async def _take_export_snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
-        """Take a read snapshot for an export, with its exact bookmark, once the request's bookmark is visible."""
+        """Return a read snapshot for an export, with the position of the last log entry that it includes.
+
+        First wait for the replica to reach `request.min_bookmark`. Raise `Unreachable` if that takes too long.
+        """
         if request.database != self.config.database_id or not await self._wait_for_bookmark(
             request.min_bookmark
         ):
@@ -310,7 +318,10 @@ class Replica(ActorService):
         return BookmarkedSnapshot(*await self._replica_database.take_snapshot())
 
     async def _wait_for_bookmark(self, bookmark_text: str) -> bool:
-        """Wait briefly for a bookmark, and return whether it is visible. Raise `BookmarkError` if it never can be."""
+        """Wait briefly until readers see the log up to a client's bookmark, and return whether they do.
+
+        Raise `BookmarkError` if the bookmark is not a position in this database's log.
+        """
         if self._log_subscription is None:
             return False
         if not bookmark_text:
@@ -422,7 +433,8 @@ class Replica(ActorService):
             self.name, "replica", self.region, os.getpid(), "serving" if local.can_serve_reads else "catching up",
             subscription.replica_log.epoch if subscription else 0, str(self._visible_position.position),
             lag_ms, local.wal_bytes,
-            problems=problems, idle_seconds=self.idle_timer.idle_seconds, work=self.query_responder.overall_query_statistics,
+            problems=problems, idle_seconds=self.idle_timer.idle_seconds,
+            work=self.query_responder.overall_query_statistics,
             under_way=len(self.queries_in_progress()), confirm_lag_ms=self._visible_position.lag_ms,
         )  # fmt: skip
 
@@ -447,7 +459,10 @@ class ReplicaTimeTravelReader:
     async def read(
         self, query: Query, deadline: float, cursor: Cursor | None = None
     ) -> tuple[ExecutionResult, Bookmark] | None:
-        """Run a query as of `query.at`. Return None if this node cannot restore that state, or the query writes."""
+        """Run a query on the database as it was at the bookmark `query.at`. Return the result and that bookmark.
+
+        Return None if this node cannot restore that state, or the query writes.
+        """
         goal, restore = Bookmark.parse(query.at), self._restore_tasks.get(query.at)
         if restore is None:
             if len(self._restore_tasks) >= limits.MAX_CONCURRENT_SLOW_READS:

@@ -81,10 +81,10 @@ class LogSubscription:
             connection.close("the actor is not the primary, or is still starting")
 
     def _handle_message(self, connection: Connection, payload: WireMessage) -> HandlerResult:
-        """Handle one message from the primary. Messages are applied in order, and acknowledged once applied.
+        """Handle one replication message from the primary, in order, and acknowledge it once it is applied.
 
-        While the disk is full, appends are not acknowledged, so the primary resends them. `Diverged` is still
-        handled, because the primary sends it only once.
+        While the disk is full, appends are not acknowledged, so the primary resends them. A notice that the
+        replica's log has diverged is still handled, because the primary sends it only once.
         """
         if self._replica_actor.is_fenced:
             raise Unreachable(self._replica_actor.name, "the replica has stopped")

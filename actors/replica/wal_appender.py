@@ -90,10 +90,11 @@ class WalAppender:
         self.published = self.end = WalPosition(0, start)
 
     def append(self, frames: bytearray, *, starts_entry: bool) -> AppendedFrames:
-        """Append frames to the WAL, invisibly to readers. Their page number and commit fields must be set.
+        """Append frames to the WAL, invisibly to readers, and return their range.
 
-        With `starts_entry`, the first frame's header is written as zeros until `write_deferred_frame_header` is
-        called.
+        Their page number and commit fields must be set. `starts_entry` says that they begin a log entry. The
+        first frame's header is then zeros until `write_deferred_frame_header`, so that WAL recovery ignores
+        the uncommitted entry.
         """
         start, count = self.end, len(frames) // FRAME_BYTES
         pages = [int.from_bytes(frames[at : at + 4]) for at in range(0, len(frames), FRAME_BYTES)]

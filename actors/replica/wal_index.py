@@ -107,7 +107,7 @@ class WalIndexBlock(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_memory(cls, number: int, memory: memoryview) -> WalIndexBlock:
-        """Create the views of the block with this number, counted from 0, over its 32 KiB of memory."""
+        """Return the WAL-index block with this number, counted from 0, as views of its 32 KiB of `memory`."""
         start = HEADER_BYTES if number == 0 else 0
         frames_before = 0 if number == 0 else FIRST_BLOCK_FRAMES + (number - 1) * FRAMES_PER_BLOCK
         pages = memory[start:_HASH_SLOTS_OFFSET].cast("I")
@@ -137,9 +137,9 @@ class WalIndex:
         self._grow()
 
     def read_header(self) -> WalIndexHeader:
-        """Read the header.
+        """Return the WAL-index header.
 
-        Raise `Corrupt` if its two copies differ, which is impossible without a concurrent writer.
+        Raise `Corrupt` if its two copies differ, which means that another connection is writing it.
         """
         first, second = (
             self._mmap_views[0][at : at + _BYTES_PER_HEADER_COPY].tobytes()

@@ -65,7 +65,8 @@ class HealthMonitor:
         notify_hosts: Called when `silent_hosts` has changed.
 
     Attributes:
-        health_by_actor: The health of each primary and replica. A missing one has its `actor_health_until_first_report`.
+        health_by_actor: The health of each primary and replica. A missing one has its
+            `actor_health_until_first_report`.
         silent_hosts: The host actors that did not respond to their last poll.
     """
 
@@ -89,9 +90,9 @@ class HealthMonitor:
         self.silent_hosts: frozenset[str] = frozenset()
 
     def watch_actors_in_route(self, route: RouteEntry) -> None:
-        """Start to monitor the actors in a database's new route.
+        """Start to monitor a database's primary and replicas, at the locations that `route` gives.
 
-        Actors that have not moved keep their recorded health.
+        Actors that have not moved since the previous route keep their recorded health.
         """
         before = self._watched_databases.get(route.name)
         if before is not None and before.route.database_id != route.database_id:
@@ -241,7 +242,10 @@ class HealthMonitor:
                 await asyncio.sleep(limits.HEALTH_POLL_PAUSE_PER_ACTOR_SECONDS * copies)
 
     async def _poll_dedicated_database(self, name: str) -> None:
-        """Poll a database's dedicated actors. Poll the primary first, so that an up-to-date replica shows no lag."""
+        """Poll the health of a database's primary and replicas, except those that run in a shared host actor.
+
+        The primary is polled first, so that an up-to-date replica shows no lag.
+        """
         if name not in self._databases_with_dedicated_actors:
             return
         route, loop = self._databases_with_dedicated_actors[name].route, asyncio.get_running_loop()
@@ -270,7 +274,10 @@ class HealthMonitor:
     def _find_database_if_route_current(
         self, route: RouteEntry, copy: ActorPlacement
     ) -> _WatchedDatabase | None:
-        """Return the route's database, or None if the primary or replica moved or was removed during the poll."""
+        """Return the monitor's state for the database of `route`, after a poll of its primary or replica `copy`.
+
+        Return None if that actor moved or was removed during the poll.
+        """
         found = self._watched_databases.get(route.name)
         is_same = (
             found

@@ -43,7 +43,10 @@ class Routing:
         return "routing"
 
     async def publish(self, table: RoutingTable) -> None:
-        """Apply a routing table from the registry. Ignore an older table, and a delta based on another version."""
+        """Apply a whole routing table, or a delta, from the registry.
+
+        Ignore it if it is not newer than the current table, or is a delta from any other version than that.
+        """
         if table.version <= self._routing_table_version or table.base_version not in (
             0,
             self._routing_table_version,
@@ -95,13 +98,18 @@ class Routing:
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
     ) -> None:
-        """Add and remove databases in a client's subscription. The next `watch` returns the added databases' routes."""
+        """Change the set of databases whose route changes a client receives.
+
+        `sequence` numbers the client's requests, so that an out-of-order one is ignored. The next `watch`
+        returns the routes of the added databases.
+        """
         self._subscriptions.update_subscription(subscription, sequence, add, remove)
 
     async def watch(self, subscription: str = "", version: int = 0) -> RouteChanges:
-        """Return the route changes since the response numbered `version`. Wait for at most `ROUTE_LONG_POLL_SECONDS`.
+        """Wait up to `ROUTE_LONG_POLL_SECONDS` for changes to a client's subscribed routes, and return them.
 
-        An unknown subscription is replaced by an empty one, and the response is immediate.
+        `version` is the number of the last response that the client received. If the id `subscription` is
+        unknown, respond at once with the id of a new, empty subscription.
         """
         await asyncio.shield(self._policy_load_task)
         subscriber = self._subscriptions.renew_or_create_subscription(subscription)

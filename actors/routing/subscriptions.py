@@ -42,7 +42,11 @@ class ClientRouteSubscription:
         self._databases_in_last_response: dict[str, None] = {}
 
     async def wait_for_change(self, acknowledged: int) -> None:
-        """Wait up to `ROUTE_LONG_POLL_SECONDS` for a route change. Return at once if the last response was lost."""
+        """Wait up to `ROUTE_LONG_POLL_SECONDS` for a change to a subscribed route.
+
+        `acknowledged` is the number of the last response that the client received. Return at once if it
+        missed a later one.
+        """
         if acknowledged != self.last_response_version:
             return
         with contextlib.suppress(TimeoutError):

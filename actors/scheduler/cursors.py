@@ -67,9 +67,9 @@ class CursorManager:
         self._is_stopped = False
 
     def prepare(self, query: Query) -> Cursor | None:
-        """Return a cursor if the query asks for its rows in batches, or else None.
+        """Return an unopened cursor if the query asks for its rows in batches, or else None.
 
-        The cursor opens only if the result needs a second batch.
+        The cursor opens later, and only if the result does not fit into the first batch.
         """
         if query.mode is Mode.RUN and query.statements and query.statements[0].batch_bytes > 0:
             return Cursor(self, query)
@@ -112,9 +112,9 @@ class CursorManager:
         await wait_until(lambda: not self._cursors_by_id)
 
     def add(self, cursor: Cursor) -> None:
-        """Register a cursor as open. Raises if too many are open, or after `stop`.
+        """Register a cursor as open. Raises `LimitExceeded` if too many are open, or `CursorLost` after `stop`.
 
-        The statement's thread calls this, and `remove` must follow.
+        The thread that runs the statement calls this. Call `remove` later, even if this method raised.
         """
         # This comes before the checks, so that neither `stop` nor another thread misses the cursor.
         self._cursors_by_id[cursor.id] = cursor
@@ -132,9 +132,10 @@ class CursorManager:
         del self._cursors_by_id[cursor.id]
 
     def check_disk_space_for_batch(self, size_bytes: int) -> None:
-        """Raise if storing another batch would exceed the disk space for cursors. The statement's thread calls this.
+        """Raise if a batch of `size_bytes` would exceed the disk space that this database's cursors may use.
 
-        A database takes at most half of the free space, which leaves space for its neighbours and for the followers.
+        They may use at most half of the free space, which leaves room for other databases and for followers'
+        logs. The thread that runs the statement calls this.
         """
         unread = size_bytes + sum(one.unread_bytes for one in [*self._cursors_by_id.values()])
         if unread > limits.CURSOR_BYTES:
@@ -151,7 +152,8 @@ class CursorManager:
 class Cursor:
     """A server-side cursor: the result of one query, spooled to files in batches for the client to fetch.
 
-    The statement's thread calls `execute_and_spool_batches` and the methods of `ResultBatchSink`. The event loop calls the others.
+    The statement's thread calls `execute_and_spool_batches` and the methods of `ResultBatchSink`. The event loop calls
+    the others.
 
     Attributes:
         id: Identifies the cursor, or "" before it opens.
@@ -181,7 +183,7 @@ class Cursor:
 
     @property
     def has_started(self) -> bool:
-        """Whether the cursor has opened. The statement must not run again then."""
+        """Whether the cursor has opened. If so, rows may have been sent, and the statement must not be retried."""
         return bool(self.id)
 
     @property
@@ -204,7 +206,10 @@ class Cursor:
     def execute_and_spool_batches(
         self, execute: Callable[[ResultBatchSink], ExecutionResult]
     ) -> ExecutionResult:
-        """Run the statement and spool later batches. Return the first batch, with the cursor's id if more follow."""
+        """Run the statement through `execute`, and write every batch of rows after the first to a file.
+
+        Return the first batch, with the cursor's id if more batches follow.
+        """
         execution = None
         try:
             execution = execute(self)
@@ -355,7 +360,10 @@ class Cursor:
         )
 
     async def _remove_batches(self, earlier: asyncio.Task[None] | None, *, forget: bool) -> None:
-        """Delete the batches. A cursor whose statement failed stays open without them, to report the error."""
+        """Delete the cursor's batch files, once running fetches and the deletion task `earlier` have ended.
+
+        With `forget`, also unregister the cursor. One whose statement failed is kept, to report the error.
+        """
         if earlier is not None:
             await earlier
         await wait_until(lambda: not self._active_fetches)

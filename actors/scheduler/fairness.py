@@ -51,7 +51,10 @@ class AdmissionControl:
 
 
 class FairSemaphore:
-    """A counting semaphore that databases share in FIFO order. Databases that hold no slot have priority.
+    """A counting semaphore that databases share.
+
+    A free slot goes to the longest-waiting database that holds none. If every waiting database holds a
+    slot, it goes to the one that has waited longest.
 
     Args:
         limit: The number of slots.
@@ -66,7 +69,10 @@ class FairSemaphore:
         self._waiters_with_reserved_slot: set[SlotAvailableCallback] = set()
 
     def try_acquire(self, holder: SlotAvailableCallback) -> bool:
-        """Take a slot and return True, or return False and call `holder` later, when a slot is reserved for it."""
+        """Take a slot for the database that the callback `holder` identifies, and return whether it got one.
+
+        If not, `holder` is called once a slot is reserved for it, and must call this method again to take it.
+        """
         if holder in self._waiters_with_reserved_slot:
             self._waiters_with_reserved_slot.remove(holder)
         elif self._has_free_slot(holder):

@@ -147,7 +147,10 @@ class SharedMemoryBudget(MemoryBudget):
         budget_seconds: float = math.inf,
         sink: ResultBatchSink | None = None,
     ) -> ExecutionResult:
-        """Run a query. Retry it if other queries used up the heap, unless it began a commit or opened a cursor."""
+        """Run a query, and retry it if it ran out of memory because other queries used up SQLite's heap.
+
+        A query that has begun to commit or has opened a server-side cursor is not retried.
+        """
         ends_at, attempts = boottime() + seconds, 0
         while True:
             commits, attempts = engine.commit_notifier.started_commit_count, attempts + 1

@@ -43,9 +43,9 @@ class DatabaseStateProvider(Protocol):
     """The state of a primary's or replica's database file that a `ReadPool` needs to run reads on it."""
 
     def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
-        """Return a log position that covers every commit that a finished read has seen.
+        """Return a log position at or after the newest commit that any finished read can have seen.
 
-        A worker thread may block here.
+        This may block the calling thread, at most until `deadline`, while a commit is being added to the log.
         """
         ...
 
@@ -58,7 +58,10 @@ class DatabaseStateProvider(Protocol):
         ...
 
     def needs_wal_restart(self) -> bool:
-        """Return whether slow reads should pause. SQLite restarts a WAL only while no read is running."""
+        """Return whether the WAL is due for a restart, so that no new slow read should start.
+
+        SQLite restarts a WAL only while no read is running.
+        """
         ...
 
 
@@ -309,7 +312,10 @@ class ReadPool:
         return True
 
     def _may_start_long_read(self, request: ScheduledRequest) -> bool:
-        """Return whether a slow read may start. It waits at most half of its timeout for the WAL to restart."""
+        """Return whether a slow read may start now. If not, set a timer to try again.
+
+        Slow reads are held back while the WAL needs a restart, but for at most half of their timeout.
+        """
         if (
             not self._database_state_provider.needs_wal_restart()
             or boottime() >= (request.arrived_at + request.deadline) / 2
@@ -339,7 +345,10 @@ class ReadPool:
     def _make_batched_read_function(
         self, request: ScheduledRequest, cursor: Cursor, connection: _ReadConnection
     ) -> Callable[[Query, float, WriterChangeCounters], ExecutionResult]:
-        """Return a function that runs a read, and responds with its first batch while the rest goes to the cursor."""
+        """Return a function that runs a read whose rows the client fetches in batches.
+
+        The function sends the first batch to the client at once, and stores the later ones in `cursor`.
+        """
         loop = asyncio.get_running_loop()
 
         def respond(first: ExecutionResult) -> None:

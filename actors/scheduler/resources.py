@@ -41,10 +41,11 @@ _IDLE_CALLBACKS_PER_LOOP_ITERATION: Final = 32
 
 
 class IdleDatabaseDetector:
-    """Calls each database's callback once the database has been idle for a while. One timer serves all databases.
+    """Calls each database's callback once the database has been idle for a while. One timer serves them all.
 
     Args:
-        seconds: A database is idle after between one and two such periods without activity. With None, it never is.
+        seconds: The callback is called between `seconds` and twice `seconds` after the last activity.
+            With None, it is never called.
     """
 
     def __init__(self, seconds: float | None) -> None:

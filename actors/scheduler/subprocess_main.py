@@ -33,7 +33,10 @@ from raylite.policies.errors import Error
 
 
 def main(setup_json: str, parent: PipeToParent) -> NoReturn:
-    """Serve queries until the child is idle or the parent is gone, then exit with status 0."""
+    """Run the parent process's read-only queries in this child process.
+
+    Exit with status 0 when the parent is gone, or no query has arrived within the idle timeout.
+    """
     setup = msgspec.json.decode(setup_json, type=ChildProcessSettings)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole process group
     channel, server = MessageChannel(parent, TO_CHILD_CODEC), _ReadOnlyQueryServer(setup)

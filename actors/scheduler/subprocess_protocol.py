@@ -31,7 +31,7 @@ class DatabaseFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 def extension_import_paths(extensions: ExtensionFactories) -> tuple[str, ...]:
-    """Return the `module:class` names by which a child process imports the SQLite extensions' classes."""
+    """Return the `module:class` paths by which a child process imports these `EngineExtension` classes."""
     return tuple(f"{one.__module__}:{one.__qualname__}" for one in extensions)
 
 

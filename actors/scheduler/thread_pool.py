@@ -47,21 +47,23 @@ class DatabaseJobState:
 
 
 class ThreadPool:
-    """Runs the jobs of one or many databases on threads that start on demand. All methods belong to the event loop.
+    """Runs the jobs of one or many databases on threads that start on demand. Call it on the event loop only.
 
-    A slow job stops counting toward `MAX_CONCURRENT_FAST_JOBS`, so slow jobs cannot keep fast ones from starting.
-    Databases whose jobs must wait take turns. Each database queues at most one job for each of its connections.
+    A slow job stops counting toward `MAX_CONCURRENT_FAST_JOBS`, so slow jobs cannot keep fast ones from
+    starting. Databases whose jobs must wait take turns. Each queues at most one job per connection.
+    The event loop may block briefly for a job's result, which is cheaper than being woken later.
 
     Args:
         name: The name of the threads.
-        check: Called whenever the timer watches the running jobs.
+        check: Called periodically while jobs run, to enforce the memory budget.
         crash: Called with an exception that `check` raised.
         slow_jobs: The number of threads beyond `MAX_CONCURRENT_FAST_JOBS`.
         blocked_seconds: The time for which SQL may block the loop before the loop handles other events.
-        skip_wait_after_seconds: After a job that took longer, the loop does not block for the tenant's next job.
+        skip_wait_after_seconds: After a longer job, the loop does not block for that database's next job.
 
     Attributes:
-        may_block_event_loop: Whether the loop may spend more time on SQL before it handles other events, such as heartbeats.
+        may_block_event_loop: Whether the loop may spend more time on SQL before it handles other events,
+            such as heartbeats.
     """
 
     def __init__(
@@ -98,7 +100,10 @@ class ThreadPool:
         self.may_block_event_loop = True
 
     def add_loop_blocked_time(self, seconds: float) -> None:
-        """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_event_loop` becomes False."""
+        """Add to the time for which SQL has blocked the event loop.
+
+        At the limit, `may_block_event_loop` becomes False.
+        """
         self._loop_blocked_seconds += seconds
         if self.may_block_event_loop and self._loop_blocked_seconds >= self._max_loop_blocked_seconds:
             self.may_block_event_loop = False
@@ -133,7 +138,7 @@ class ThreadPool:
             self._set_job_check_timer(rarely=False)
 
     async def stop(self) -> None:
-        """End the idle threads. A thread that is stuck ends with its job. Safe to repeat."""
+        """End the idle threads. A busy or stuck thread exits when its job returns. Safe to repeat."""
         self._is_stopped = True
         if self._idle_thread_exit_timer is not None:
             self._idle_thread_exit_timer.cancel()

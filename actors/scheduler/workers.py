@@ -42,7 +42,10 @@ class DatabaseWorkers:
         return self._thread_pool.may_block_event_loop
 
     def add_loop_blocked_time(self, seconds: float) -> None:
-        """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_event_loop` becomes False."""
+        """Add to the time for which SQL has blocked the event loop.
+
+        At the limit, `may_block_event_loop` becomes False.
+        """
         self._thread_pool.add_loop_blocked_time(seconds)
 
     def start_job(

@@ -18,11 +18,16 @@ RECONNECT_BACKOFF = Backoff(0.05, 1.0)
 
 
 class ReconnectingActorLink:
-    """A connection to one actor, which is dialled again whenever it closes.
+    """A connection to one actor, which is opened again whenever it closes.
 
-    `on_up` is called with each new connection, and `on_down` when that has closed. `handler` serves the other side's
-    requests. With `on_demand`, each attempt after the first waits for a call of `request_connection`. With a `backoff`,
-    a connection that closes at once counts as a failed attempt.
+    Args:
+        service: The local actor.
+        actor: The name of the remote actor.
+        on_up: Called with each new connection.
+        on_down: Called when that connection has closed.
+        handler: Serves the remote actor's requests.
+        on_demand: Whether each attempt to connect, after the first, waits for `request_connection`.
+        backoff: The delays between attempts. If given, they also grow when a connection closes at once.
     """
 
     def __init__(
@@ -49,14 +54,14 @@ class ReconnectingActorLink:
         self._reconnect_task = service.spawn(self._run())
 
     def request_connection(self) -> None:
-        """Let an on-demand link make one more attempt to connect, if it is not connected."""
+        """Trigger one attempt to reconnect, if the link was created with `on_demand` and is disconnected."""
         if self._connect_requested_event is not None and (
             self.connection is None or not self.connection.is_open
         ):
             self._connect_requested_event.set()
 
     def send_request_if_connected(self, message: WireMessage, on_reply: ReplyCallback) -> None:
-        """Send a request without waiting for its response. If there is no connection, drop the request silently."""
+        """Send a request, whose response goes to `on_reply` later. Without a connection, drop it silently."""
         if self.connection is not None:
             self.connection.send_with_callback(message, on_reply)
 

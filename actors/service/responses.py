@@ -52,9 +52,9 @@ class QueryResponder:
         self._host_actor_responder: QueryResponder | None = None
 
     def share_statistics_with_host_actor(self, host: QueryResponder) -> None:
-        """Count all further queries in the host actor's totals too.
+        """Also count all further queries in the statistics of the host actor that runs this primary or replica.
 
-        Also limit the per-statement statistics to `MAX_TRACKED_STATEMENTS_WHEN_HOSTED` statements.
+        A host actor runs many databases, so each tracks only `MAX_TRACKED_STATEMENTS_WHEN_HOSTED` statements.
         """
         self._host_actor_responder, self._max_tracked_statements = host, MAX_TRACKED_STATEMENTS_WHEN_HOSTED
         self._statement_statistics_cache = SqlCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
@@ -64,7 +64,8 @@ class QueryResponder:
     ) -> Answer | Failure:
         """Add an executed query to the statistics, and return its response.
 
-        `began` is the `boottime` at which the query arrived. `ran` is when it finished, by default now.
+        `mark` is the log position to report to the client. `began` is the `boottime` at which the query
+        arrived. `ran` is when its SQL finished, by default now.
         """
         if query.trace:
             sql_ms = sum(one.meta.duration_ms for one in execution.results)

@@ -116,7 +116,10 @@ class ActorService:
         return Endpoint(own.host, own.port, self.name, own.region, host_actor=own.actor)
 
     def listen_port_errors(self) -> tuple[str, ...]:
-        """Return error messages if the actor is waiting for a free port to listen on. A hosted actor has none."""
+        """Return error messages if the actor is waiting for a free port to listen on.
+
+        A primary or replica inside a host actor has no port of its own, and so returns no messages.
+        """
         server = self._server
         if self.runs_in_host_actor or not server.done() or server.cancelled() or server.exception():
             return ()
@@ -131,7 +134,7 @@ class ActorService:
         self.environment.exit()
 
     async def ask(self, encoded: bytes) -> bytes:
-        """Handle one encoded request from a caller that has no stream connection."""
+        """Handle one encoded request that came as a Ray call, not over a socket. Return the encoded response."""
         if self.is_fenced:
             return encode_wire_message(error_to_failure(Unreachable(self.name, ACTOR_STOPPED_REASON)))
         try:

@@ -62,7 +62,7 @@ class Connection(Protocol):
         ...
 
     def read(self, schema: str, which: int, offset: int, amount: int) -> tuple[bool, bytes]:
-        """Read bytes from the database file (0) or its WAL (1).
+        """Read `amount` bytes at `offset` from the database file if `which` is 0, or from its WAL if it is 1.
 
         Return whether the whole range exists, and the bytes, padded with zeros if it does not.
         """

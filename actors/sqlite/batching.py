@@ -33,9 +33,9 @@ class ResultBatchSink(Protocol):
         """Raise unless a batch of this size can be stored. The error is `StorageFull` if the disk is too full."""
 
     def start(self, first: Rows) -> float | None:
-        """Open a cursor for a result that has more rows than its first batch, `first`.
+        """Open a server-side cursor for a result that has more rows than its first batch, `first`.
 
-        Return the statement's new timeout, if it changes.
+        Return the statement's new timeout in seconds, or None to keep the current one.
         """
 
     def add(self, rows: list[Row], *, is_last: bool) -> None:
@@ -46,11 +46,12 @@ class ResultBatchSink(Protocol):
 
 
 class ResultBatcher:
-    """Keeps the first batch of a read as the statement's result, and passes the later batches to a sink.
+    """Splits a read's rows into batches. The first is the statement's result, and the rest go to `sink`.
 
     Attributes:
-        sink: Takes the later batches of the running query. Without a sink, a read with a time budget is stopped after
-            its first batch, to restart elsewhere. Any other read returns all of its rows within the usual limits.
+        sink: Stores the later batches of the running query. If it is None and the connection is reserved
+            for short reads, the read stops after one batch, to restart on another connection. Any other
+            read without a sink returns all of its rows at once, within the result size limits.
     """
 
     def __init__(
@@ -98,7 +99,7 @@ class ResultBatcher:
     def _yield_remaining_rows_unbatched(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
         """Yield all remaining rows into one response, because the disk is too full to store batches.
 
-        Raise `full` if they exceed the result limits.
+        If they exceed the result size limits, raise `full`, the original disk-full error.
         """
         try:
             yield from rows

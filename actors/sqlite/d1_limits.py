@@ -52,7 +52,7 @@ class D1Limits:
     def set_suspended(self, *, is_suspended: bool) -> None:
         """Suspend or restore Cloudflare D1's SQL limits.
 
-        A schema change needs them suspended, because it reloads the schema.
+        A schema change needs them suspended, because SQLite parses the schema again, which may exceed them.
         """
         self._apply_limits(self._original_sqlite_limits if is_suspended else d1_rules.D1_SQLITE_LIMITS)
 

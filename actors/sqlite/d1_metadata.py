@@ -25,7 +25,10 @@ class D1MetadataTracker:
         )
 
     def measure_size_and_changed_flag(self, changes: int, *, readonly: bool) -> tuple[int, bool]:
-        """Return the size in bytes after a statement, and whether the statement changed the database."""
+        """Return the database's size in bytes after a statement, and whether the statement changed the database.
+
+        `changes` is the number of rows that the statement changed.
+        """
         if readonly:
             return self._database_bytes, False
         size, rowid = self._read_used_database_bytes(), self._connection.last_insert_rowid()

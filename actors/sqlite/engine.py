@@ -220,7 +220,10 @@ class Engine:
     def open_replica_reader(
         cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
     ) -> Self:
-        """Open a read-only connection to a replica's file. Queries that need the primary are forwarded."""
+        """Open a read-only connection to a replica's file.
+
+        If a query must run on the primary instead, its result has `needs_writer` set.
+        """
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True)
 
     @classmethod
@@ -229,8 +232,8 @@ class Engine:
     ) -> Self:
         """Open a read-only connection to the primary's file.
 
-        A query that would write is forwarded to the write connection, or rejected if it has `only_reads`. All other
-        errors are final.
+        A query that would write returns `needs_writer`, so that the caller runs it on the write connection.
+        If its client has read-only access, it fails instead. Other errors are not retried elsewhere.
         """
         flags = apsw.SQLITE_OPEN_READONLY
         return cls(path, flags, None, config, extensions, reader=True, errors_are_final=True, on_primary=True)
@@ -239,7 +242,10 @@ class Engine:
     def open_reader_in_client_process(
         cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
     ) -> Self:
-        """Open a reader in an application's process. It sets no heap limit and does not wait for locks."""
+        """Open a read-only connection to a replica's file from a client application's own process.
+
+        It sets no heap limit, which would affect that whole process, and does not wait for locks.
+        """
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True, in_process=True)
 
     @classmethod
@@ -324,12 +330,13 @@ class Engine:
         return execution
 
     def execute_group_commit(self, queries: Sequence[Query], seconds: float) -> list[ExecutionResult]:
-        """Run queries in order as one group commit, each with a timeout of `seconds`.
+        """Run queries in order in one SQLite transaction, each with a timeout of `seconds`. Return their results.
 
-        The queries must be cacheable SQL, and none may be a script.
+        Every statement must be a SELECT, WITH, INSERT, UPDATE, DELETE or REPLACE. No query may be a script.
 
         Raises:
-            GroupCommitRolledBack: A query failed, or would have failed if it had been committed separately. None took effect.
+            GroupCommitRolledBack: A query failed, or would have failed if it had been committed separately.
+                None took effect.
         """
         if self._commit_notifier.has_undelivered_commit:
             raise GroupCommitRolledBack(None)
@@ -386,9 +393,9 @@ class Engine:
         )
 
     def record_successful_query(self, query: Query) -> None:
-        """Record that the query ran successfully, so that repeated SQL is checked for touching a fixed number of rows.
+        """Record that a query succeeded, so that `is_point_query` can recognize it later.
 
-        `is_point_query` reports the result of that check.
+        After the second success, its bytecode is inspected to see whether it touches a fixed number of rows.
         """
         if self._is_plain_single_statement(query):
             self._point_statement_detector.record_successful_run(query.statements[0])
@@ -407,9 +414,9 @@ class Engine:
             self._has_changed_pragmas = self._transaction_has_written = False
 
     def begin_subtransaction(self, query: Query) -> None:
-        """Open a savepoint in the interactive transaction, to run `query` as a subtransaction.
+        """Open a savepoint in the open transaction, so that the writes of `query` can be undone separately.
 
-        Its statements see the connection as a transaction of their own would. If this method or
+        Extensions and `PRAGMA foreign_keys` treat this as the start of a new transaction. If this method or
         `end_subtransaction` raises an `Error`, the whole transaction was rolled back.
         """
         self.running_query = query
@@ -508,14 +515,14 @@ class Engine:
         return ExecutionResult([one.result(size) for one in done], changed, problem)
 
     def run_statement(self, sql: str) -> None:
-        """Run one client-supplied statement inside `call_in_write_transaction`, with all the checks that apply to a query."""
+        """Run one client-supplied statement inside `call_in_write_transaction`, with all the checks of a query."""
         with self.extension_hooks_for_statement(sql):
             self._run_sql_without_parameters(sql)
 
     def extension_hooks_for_statement(self, sql: str) -> AbstractContextManager[None]:
         """Return a context manager that lets extensions, such as the change feed, act before and after `sql` runs.
 
-        A job must run its own schema changes inside it.
+        A function that is passed to `call_in_write_transaction` must run its own schema changes inside it.
         """
         watchers = [one for one in self._extensions if one.should_wrap_statement(sql)]
         return self._wrap_in_extension_hooks(watchers, sql) if watchers else _NULL_CONTEXT
@@ -526,9 +533,10 @@ class Engine:
         authorize: Callable[[int, str | None, str | None, str | None, str | None], int],
         after_compile: Callable[[apsw.Cursor], None],
     ) -> Generator[None]:
-        """Install a job's own authorizer and after-compile callback for the duration of a `with` block.
+        """Let the caller observe each statement that SQLite compiles during a `with` block.
 
-        `authorize` may only observe, and must leave each decision to `authorizer`.
+        `authorize` becomes SQLite's authorizer callback, and must return the decision of `self.authorizer`.
+        `after_compile` receives the cursor of each compiled statement before that statement runs.
         """
 
         def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
@@ -794,9 +802,10 @@ class Engine:
     # Running a query
 
     def _is_plain_single_statement(self, query: Query) -> bool:
-        """Return whether the query runs one statement once, dumps no tables, and sees default PRAGMA settings.
+        """Return whether the query runs one statement once, under default PRAGMA settings.
 
-        A changed PRAGMA setting could alter how SQLite compiles the statement.
+        A changed setting could alter how SQLite compiles the statement. A statement that also asks for the
+        rows of whole tables (`Statement.tables`) does not qualify.
         """
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
         return is_single and not self._has_changed_pragmas
@@ -1109,9 +1118,10 @@ class Engine:
         return False
 
     def _error_after_partial_commit(self, error: Error) -> Error | None:
-        """Return the error to report for a failed query, given what it has already committed.
+        """Return the error to report for a query that raised `error`, given what it has already committed.
 
-        That is `PartlyApplied` if part of the query was committed, None if a whole batch was, and otherwise `error`.
+        That is `error` if nothing was committed, and `PartlyApplied` if part of the query was. It is None if
+        a batch raised only after its commit, so that the batch has in fact succeeded.
         """
         done = self.tracer.finished_statements
         if self.tracer.query_mode in (Mode.BATCH, Mode.MANY):

@@ -30,7 +30,10 @@ class EngineExtension:
         """Prepare for statements that may write, and set `needs_write_hooks` if this extension must see them."""
 
     def on_transaction_start(self) -> None:
-        """Handle the start of a client's transaction. Several of them can share one SQLite transaction."""
+        """Handle the start of a client's transaction.
+
+        In a group commit, this is called for each client's transaction, although SQLite sees only one.
+        """
 
     def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
         """Inspect a client's statement before it runs, if it changes the schema or names an internal object."""

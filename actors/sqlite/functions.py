@@ -195,7 +195,7 @@ def _regexp_matches(text: object, pattern: str | None) -> bool | None:
 def _regex_repeat_nesting_depth(pattern: str) -> int:
     """Return how deeply a regular expression nests groups that have a repeat count, such as `(…){2,9}`.
 
-    Each level multiplies the size of its content.
+    Each level of nesting multiplies the size of the compiled pattern.
     """
     depths = [0]
     for match in _REGEX_GROUP_PATTERN.finditer(pattern):

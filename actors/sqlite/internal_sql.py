@@ -72,9 +72,9 @@ class InternalSqlRunner:
             self._authorizer.is_bypassed = False
 
     def execute_with_params(self, sql: str, *params: Value) -> list[Row]:
-        """Run a statement with parameters and return its rows.
+        """Run a statement with parameters, bypassing the authorizer, and return its rows.
 
-        It is cached if it comes from `mark_as_cacheable_internal_sql`.
+        The compiled statement is cached only if `sql` was returned by `mark_as_cacheable_internal_sql`.
         """
         self._authorizer.is_bypassed = True
         try:

@@ -36,7 +36,8 @@ class ResultLimits:
     Attributes:
         rows: The number of rows so far.
         used_bytes: The size of the results so far.
-        is_value_size_limit_lowered: Whether the limit for each value is lowered.
+        is_value_size_limit_lowered: Whether SQLITE_LIMIT_LENGTH is lowered, so that a row with many
+            columns fits in memory.
     """
 
     def __init__(self, connection: Connection, deadline: QueryDeadline, config: Config) -> None:
@@ -76,7 +77,10 @@ class ResultLimits:
             self.used_bytes -= row_bytes(row) + self._column_name_bytes_per_row
 
     def relax_limits_to_defaults(self) -> None:
-        """Raise the current query's result limits to at least the defaults, because raylite itself sent the query."""
+        """Increase the current query's row and byte limits to the defaults, if they are configured lower.
+
+        This is for raylite's own queries, which must work whatever limits a user has set.
+        """
         self._max_rows = max(self._max_rows, DEFAULT_CONFIG.result_rows)
         self._max_bytes = max(self._max_bytes, DEFAULT_CONFIG.result_bytes)
 
@@ -85,7 +89,10 @@ class ResultLimits:
         self._max_bytes, self._applies_d1_limits = min(self._max_bytes, limits.D1_RESULT_BYTES), True
 
     def count_script_statement_overhead(self) -> None:
-        """Count a script's next statement before it runs. Raise `LimitExceeded` if the results are too large."""
+        """Add a fixed overhead to the result size for a script's next statement, before that statement runs.
+
+        Raise `LimitExceeded` if the results are then too large.
+        """
         self.used_bytes += _STATEMENT_OVERHEAD_BYTES
         if self.used_bytes > self._max_bytes:
             raise self._too_large_error()

@@ -43,7 +43,7 @@ def statement_reads_rows(sql: str, readonly: bool) -> bool:
 def estimate_rows_read_and_written(
     compiled: CompiledStatement, scanned: int, returned: int, changes: int, own_changes: int
 ) -> tuple[int, int | None]:
-    """Return `rows_read` and `rows_written` for a finished statement.
+    """Estimate how many rows a finished statement read, and how many it wrote (None if that is unknown).
 
     Args:
         compiled: The statement.

@@ -34,16 +34,19 @@ class DatabaseSize:
         self._data_version = connection.data_version()
 
     def update_from_commit(self, frames: int) -> None:
-        """Read the new size from the WAL's commit frame. This takes 1 us, whereas a PRAGMA takes 10 us."""
+        """Update the cached database size from the WAL's commit frame, which is frame number `frames`.
+
+        This takes 1 us, whereas a PRAGMA takes 10 us.
+        """
         if self._wal_descriptor is None:
             self._wal_descriptor = os.open(f"{self._path}-wal", os.O_RDONLY | os.O_CLOEXEC)
         at = _WAL_HEADER_BYTES + (frames - 1) * (_FRAME_HEADER_BYTES + self.page_bytes) + 4
         self._page_count = int.from_bytes(os.pread(self._wal_descriptor, 4, at), "big")
 
     def invalidate(self) -> None:
-        """Mark the cached size as stale, so that it is read again after the next query.
+        """Mark the cached database size as stale, so that it is read again after the next query.
 
-        A query that reads no table would not notice new commits by itself.
+        This is needed because SQLite notices other connections' commits only when a query reads a table.
         """
         self._data_version = -1
 

@@ -45,11 +45,11 @@ class Snapshot:
         wal_bytes: Callable[[], int] = lambda: 0,
         most_wal_bytes: int = limits.WAL_SNAPSHOT_BYTES,
     ) -> None:
-        """Open a snapshot of the current state. Raises the errors of `errors.translate_error`.
+        """Begin a read transaction on a new connection. A SQLite error is raised as a raylite error.
 
         Args:
             database: The database file.
-            first_page: Its page 1, which SQLite changes in a copy. Only `copy_byte_for_byte` needs it.
+            first_page: The file's page 1. SQLite's backup alters it, so `copy_byte_for_byte` restores it.
             wal_bytes: Returns the current size of the WAL.
             most_wal_bytes: The size of the WAL at which a copy is aborted.
         """
@@ -74,10 +74,13 @@ class Snapshot:
         self.is_open = True
 
     def copy(self, target: Path, on_progress: Callable[[int], None]) -> None:
-        """Copy the database to `target`, in rollback journal mode, and close the snapshot. Blocks, in bounded memory.
+        """Copy the database to the file `target`, in rollback journal mode, and close the snapshot.
 
-        `on_progress` receives the bytes copied so far, and may raise to abort. Raises the constructor's errors, and
-        `Overloaded` if concurrent writes grow the WAL to its limit. After an error, `target` is unusable.
+        This blocks, and uses bounded memory. `on_progress` receives the number of bytes copied so far, and
+        may raise to abort.
+
+        Raises `Overloaded` if concurrent writes grow the WAL to its limit, and `Unreachable` if the snapshot
+        is closed. A SQLite error is raised as a raylite error. After any error, `target` is unusable.
         """
         self._copy_pages_and_close(target, on_progress)
         _write_at_offset(target, _HEADER_READ_WRITE_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_FORMAT_VERSIONS)
@@ -151,7 +154,7 @@ class OpenSnapshots:
         return any(one.is_open for one in self._snapshots)
 
     def add(self, snapshot: Snapshot) -> Snapshot:
-        """Remember a snapshot, and return it."""
+        """Track a snapshot so that `close` closes it, and return the same snapshot."""
         self._snapshots = [*(one for one in self._snapshots if not one.is_connection_closed), snapshot]
         return snapshot
 
@@ -196,6 +199,10 @@ def _select_integer(connection: Connection, sql: str) -> int:
 def check_file_integrity_and_digest(
     engine: Engine, actor: str, region: str, position: Bookmark
 ) -> DatabaseFileCheck:
-    """Return the digest and the integrity check of a primary's or replica's file, which must be at `position`."""
+    """Hash a database file and run SQLite's integrity check on it. Return both results in one report.
+
+    The report names the primary or replica (`actor`, `region`) and the log `position`, at which the file
+    must be.
+    """
     pages, digest = engine.compute_database_digest()
     return DatabaseFileCheck(actor, region, str(position), pages, digest, tuple(engine.integrity_check()))

@@ -70,9 +70,9 @@ class StatementRun:
 
 
 def flag_statements_that_changed_db(done: Iterable[StatementRun]) -> None:
-    """Set `changed_database` on the writing statements of a transaction that changed the database.
+    """Given the finished statements of a transaction, set `changed_database` on those that may have written.
 
-    Statements in the Cloudflare D1 dialect are skipped, because their flag is measured separately.
+    Statements run in Cloudflare D1 compatibility mode are skipped, because their flag is already measured.
     """
     for one in done:
         if one.database_bytes_after is None:

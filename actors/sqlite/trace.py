@@ -83,25 +83,27 @@ class ChangeCounter(Protocol):
 
 
 class QueryTracer:
-    """Tracks the query that runs on one connection. Only the engine's thread may call it.
+    """Follows a connection's query through SQLite's callbacks, to collect its results and enforce its limits.
 
-    `is_remote` is True for a reader whose writer is in another process.
+    Only the thread that uses the connection may call it. `is_remote` is True for a read connection whose
+    database is written by another process.
 
     Attributes:
         finished_statements: The statements that have finished.
         wrote, needs_writer, sql_over_time_budget: See `ExecutionResult`.
-        session_last_rowid_and_changes: The session's `last_insert_rowid()` and `changes()`. See `Query`.
-        parameter_row_number: The number of the current parameter row of a MANY query, or 0.
+        session_last_rowid_and_changes: The client session's `last_insert_rowid()` and `changes()`.
+        parameter_row_number: The number of the current parameter row of an `executemany` query, or 0.
         last_row_id: The rowid of the last insert by any session.
-        rows_changed_by_last_write: The value of `changes()` on a reader.
-        change_counter: Counts the clients' changes on the writer. An extension replaces it to hide its own writes.
+        rows_changed_by_last_write: The write connection's `changes()`, which a read connection reports.
+        change_counter: Counts the clients' changes on the write connection. An extension replaces it to
+            hide its own writes.
         extensions: The engine's extensions.
         is_on_event_loop: Whether the next query blocks an event loop.
-        first_row_batch_selector: Selects the rows of a read that its result keeps. A write is never split into batches,
-            because the outcome that is stored for its retries must be complete.
+        first_row_batch_selector: Selects the rows of a read that go into the first response. A write is
+            never split into batches, because the result that is stored for its retries must be complete.
         consumed_sql_characters: The length of the SQL text that belongs to statements that have started.
         statement_offset_in_sql: The offset of the last statement that started.
-        bulk_job_statement_count, bulk_job_rows_scanned: The statements run and the rows scanned by a job.
+        bulk_job_statement_count, bulk_job_rows_scanned: The totals of a bulk job, such as an import.
     """
 
     def __init__(
@@ -157,13 +159,13 @@ class QueryTracer:
         """Reset the per-query state, and start the deadline of a new query.
 
         Args:
-            mode: The query's mode.
-            seconds: Its timeout.
-            number: Its number, for cancellation.
+            mode: The kind of query, such as a single statement, a batch or a script.
+            seconds: The query's timeout.
+            number: The id by which the query can be cancelled.
             refusal: The error to raise instead of running a statement that is not read-only.
-            budget_seconds: The time after which a query that has only read stops with `sql_over_time_budget`. Scripts
-                never do.
-            recalls: The session's `last_insert_rowid()` and `changes()`. See `Query`.
+            budget_seconds: The run time after which a query that has not written is stopped, so that it can
+                restart on another connection. This sets `sql_over_time_budget`. Scripts are exempt.
+            recalls: The values that `last_insert_rowid()` and `changes()` have in the client's session.
         """
         if recalls is not None:
             if self.session_last_rowid_and_changes is None:
@@ -200,11 +202,12 @@ class QueryTracer:
         metadata.start_query()
 
     def start_bulk_job(self, seconds: float, poll: Callable[[], None] | None, *, keeps_results: bool) -> None:
-        """Start tracking a job, such as an import, that runs many statements in one transaction.
+        """Start tracking a bulk job, such as an import, that runs many statements in one transaction.
 
-        By default its statements are only counted, and return no results.
+        Unless `keeps_results` is set, its statements are only counted, and their rows are discarded.
 
-        `seconds` is the timeout of the whole job. `poll` is called during long statements, and raises to abort it.
+        `seconds` is the timeout of the whole job. `poll` is called during long statements, and raises to abort
+        the job.
         """
         self.start_query(Mode.SCRIPT, seconds)
         self._is_running_bulk_job, self.bulk_job_statement_count, self.bulk_job_rows_scanned = True, 0, 0
@@ -212,7 +215,7 @@ class QueryTracer:
         self.deadline.raise_if_import_aborted = poll
 
     def record_emulated_statement(self, sql: str) -> None:
-        """Record a statement as successful that raylite handled itself, without running it in SQLite."""
+        """Record a successful, empty result for a statement that raylite handled without passing it to SQLite."""
         compiled = CompiledStatement(sql, (), True, False, False, True, 0)
         self._current_statement, self._scanned_rows = (
             StatementRun(compiled, boottime(), self._connection.total_changes()),
@@ -313,7 +316,7 @@ class QueryTracer:
         return True
 
     def authorize_and_record_write(self) -> None:
-        """Record that the query writes. Raise if it is not allowed to write."""
+        """Mark the current query as a write. If `start_query` was given a `refusal` error, raise that instead."""
         if self._error_if_write_attempted is not None:
             # The error is shared between queries, so its traceback must not retain this one.
             raise self._error_if_write_attempted.with_traceback(None)
@@ -347,9 +350,9 @@ class QueryTracer:
         self._statement_cache.add(self._sql, self.finished_statements[-1].compiled_statement)
 
     def run_cached_statement(self, cursor: Cursor, statement: Statement) -> bool:
-        """Run a cached statement without inspecting it again.
+        """Run a statement whose metadata is cached, without the checks of `before_statement`, and return True.
 
-        Return False, without running it, if it must be compiled and inspected as a new statement is.
+        Return False, without running it, if it is not cached or needs those checks this time.
         """
         cached = self._statement_cache.get(statement.sql)
         if cached is None or not params_fit_statement_cache(statement.params):
@@ -380,11 +383,12 @@ class QueryTracer:
         return True
 
     def run_remaining_parameter_rows(self, cursor: Cursor, statement: Statement) -> bool:
-        """Run a statement with all parameter rows after the first, in one `executemany`.
+        """Run a statement with all its parameter rows after the first in one `executemany`, and return True.
 
-        Return False, without running any, if each row must run separately.
+        The first row must have just run. Return False, without running any, if the caller must run each row
+        separately, for example because the statement returns rows.
 
-        The first row has just run. Profiling is off for the others, because it takes longer than each run.
+        Scanned rows are not counted, because SQLite's profile callback takes longer than each run.
         """
         cached, first, connection = (
             self._statement_cache.get(statement.sql),

@@ -56,10 +56,13 @@ def decode_with_replacement(text: bytes) -> str:
 
 
 def decode_as_latin1(text: bytes) -> str:
-    """Decode bytes as Latin-1, one character for each byte, which is the form that `Statement.raw_text` asks for."""
+    """Decode bytes as Latin-1, one character per byte, so that text that is not UTF-8 keeps its exact bytes."""
     return text.decode("latin-1")
 
 
 def reinterpret_row_text_as_latin1(row: Row) -> Row:
-    """Convert each string in a row to one character per UTF-8 byte, as `Statement.raw_text` requests."""
+    """Return the row with each string encoded as UTF-8 and decoded as Latin-1: one character for each byte.
+
+    A client that needs the exact bytes of TEXT values asks for this form with `Statement.raw_text`.
+    """
     return tuple([decode_as_latin1(one.encode()) if isinstance(one, str) else one for one in row])

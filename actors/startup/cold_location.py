@@ -16,10 +16,11 @@ COLD_STORAGE_OFF = "off"
 
 
 def claim_cold_storage(directory: DataDirectory, record: SystemRecord, given: str) -> str:
-    """Choose the system's cold storage, record it, and mark a new store as this system's. Return "" if it is off.
+    """Choose the address of cold storage, save it in the data directory, and return it ("" if it is off).
 
-    `given` is a folder that every node sees, an `s3://`, `gs://` or `az://` URL, "off", or "" for the default. The
-    store's errors propagate.
+    A store that is used for the first time gets a marker that names this raylite system as its owner.
+    `given` is a folder that every node sees, an `s3://`, `gs://` or `az://` URL, "off", or "" for the
+    default. The store's errors propagate.
 
     Raises:
         ParameterError: The address is invalid.

@@ -21,13 +21,13 @@ def follower_directory(follower: str) -> str:
 
 
 def registry_config(registry_id: str, members: Members, region: str) -> PrimaryConfig:
-    """Return the configuration of the catalogue's primary, which runs in the registry actor."""
+    """Return the `PrimaryConfig` of the registry actor's own database, which lists all other databases."""
     return PrimaryConfig(
         registry_id, REGISTRY_DATABASE, members, region, primary_or_replica_directory(registry_id, "primary")
     )
 
 
 def replica_config(entry: DatabaseEntry, region: str) -> ReplicaConfig:
-    """Return the configuration of a database's dedicated replica in a region."""
+    """Return the configuration for a database's replica in `region` that runs as a Ray actor of its own."""
     directory = primary_or_replica_directory(entry.database_id, f"replica-{region}")
     return ReplicaConfig(entry.database_id, entry.name, region, directory)

@@ -45,12 +45,12 @@ class JournalDirectory(msgspec.Struct, frozen=True):
 
 
 class DirectoryContents(msgspec.Struct, frozen=True):
-    """The metadata and journals that one node's data directory contains.
+    """The metadata and follower journals that one node's data directory contains.
 
     Attributes:
-        system_record: The system's record.
-        first_registry_members: The first members of the catalogue's log.
-        next_follower_number: A number above those of all followers, as far as this directory has recorded them.
+        system_record: The identity of the raylite installation, or None if none is stored.
+        first_registry_members: The followers that initially replicated the registry's own database.
+        next_follower_number: A number above those of all followers that this directory has recorded.
     """
 
     system_record: SystemRecord | None = None
@@ -60,7 +60,7 @@ class DirectoryContents(msgspec.Struct, frozen=True):
 
 
 class _FormatVersion(msgspec.Struct, frozen=True):
-    """The one field of `system.json` that every format has."""
+    """The `version` field of `system.json`, decoded alone because the other fields differ between versions."""
 
     version: int
 
@@ -72,7 +72,7 @@ class _NextFollowerNumberFile(msgspec.Struct, frozen=True):
 
 
 class DataDirectory:
-    """A system's directory on one node, with `system.json`, `registry.json`, `cold.json`, `followers/` and more."""
+    """The directory in which a node keeps raylite's metadata files, follower journals and database files."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -126,9 +126,10 @@ class DataDirectory:
             os.close(lock)
 
     def ensure_system_record(self, elsewhere: Iterable[DirectoryContents] = ()) -> SystemRecord:
-        """Store and return the `SystemRecord`, which identifies the system. Create it if no node has one yet.
+        """Store and return the `SystemRecord`, which identifies this raylite installation.
 
-        `elsewhere` has the contents of the other nodes. Raises `ForeignDirectory` if any belongs to another system.
+        An existing record, from here or from the other nodes' directories in `elsewhere`, is reused. Otherwise
+        a new one is created. Raises `ForeignDirectory` if the directories belong to different installations.
         """
         disks = tuple(elsewhere)
         copies = [
@@ -154,9 +155,10 @@ class DataDirectory:
     def store_system_identity_and_followers(
         self, record: SystemRecord, members: Members | None, next_follower: int
     ) -> None:
-        """Write the `SystemRecord`, the catalogue's initial followers if given, and the next follower number.
+        """Store the installation's identity, the registry's initial followers, and the next follower number.
 
-        Raises `ForeignDirectory` or `Corrupt` if the directory has another record or other members.
+        If `members` is None, no followers are stored. The stored follower number never decreases. Raises
+        `ForeignDirectory` if a different `record` is already stored, and `Corrupt` if different `members` are.
         """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if (
@@ -225,11 +227,14 @@ class DataDirectory:
         return msgspec.structs.replace(found, version=SYSTEM_RECORD_VERSION, rebuilt=rebuilt)
 
     def read_initial_registry_followers(self) -> Members | None:
-        """Return the followers that first replicated the catalogue's log, or None if they have not been chosen yet."""
+        """Return the followers that initially replicated the registry's database, or None if not yet chosen."""
         return self._read_json_file("registry.json", Members)
 
     def store_initial_registry_followers(self, members: Members) -> None:
-        """Store the followers that first replicate the catalogue's log. Raise `FileExistsError` if already stored."""
+        """Store the followers that initially replicate the registry's database.
+
+        Raises `FileExistsError` if they are already stored.
+        """
         self._create_file("registry.json", msgspec.json.encode(members))
 
     def read_cold_storage_address(self) -> str:
@@ -284,9 +289,10 @@ class DataDirectory:
         return original.is_absolute() and original != self.path and (original / "system.json").exists()
 
     def move_discarded_system_files_aside(self, system_id: str) -> None:
-        """Move a system's files, except for cold storage, into a new subdirectory. Nothing is deleted.
+        """Move the files of the raylite installation `system_id`, if it has any here, into a new subdirectory.
 
-        After an interruption, the next call moves the rest, because the files that name the system move last.
+        Cold storage stays in place, and nothing is deleted. After an interruption, the next call moves the
+        rest, because the files that contain `system_id` move last.
         """
         found = self.read_contents()
         if system_id not in {

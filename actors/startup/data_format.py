@@ -16,14 +16,14 @@ from raylite.policies.quorum import majority
 
 
 def check_stored_format_versions(path: Path, cold: str = "") -> None:
-    """Raise `UnsupportedVersion` if a data directory or its cold storage has an unknown format. Change nothing.
+    """Raise `UnsupportedVersion` if this release cannot read the data directory's or cold storage's format.
 
-    Other faults are left to the start itself, which can go on without cold storage. Each actor checks the store's
-    version again when it opens the store.
+    Nothing is changed. Other faults are ignored here and left to startup, which can continue without cold
+    storage. Each actor checks cold storage's version again when it opens the store.
 
     Args:
         path: The data directory. It need not exist.
-        cold: The cold storage that the start was given, if any.
+        cold: The address of cold storage, or "" for the stored or default address.
     """
     directory = DataDirectory(path)
     directory.check_format_version()

@@ -12,7 +12,7 @@ from raylite.policies.system import Settings
 
 
 def check_local_ports_and_disk(settings: Settings, host: str) -> None:
-    """Check the ports and the disk of this machine, for a system whose actors all listen on its address `host`.
+    """Check this machine's ports and disk before all actors start on it. They will listen at address `host`.
 
     Warn if the data directory is on a network file system. Raise `Unreachable` if too few ports are free.
     """

@@ -160,7 +160,7 @@ class DatabaseDirectory:
 
     @classmethod
     def lock_or_create_fallback_dir(cls, path: Path, seconds: float) -> Self:
-        """Lock the directory `path`, or else a new sibling directory.
+        """Lock the directory `path`. If it stays locked for `seconds`, create and lock a sibling directory.
 
         This is the blocking form of `lock_or_create_fallback_dir_async`.
         """
@@ -173,9 +173,9 @@ class DatabaseDirectory:
 
     @classmethod
     def _lock_and_remove_leftover_folders(cls, path: Path, seconds: float) -> Self:
-        """Lock the directory `path`, and remove the temporary folders of its earlier owners.
+        """Lock the directory `path`, and remove the temporary folders that earlier processes left in it.
 
-        Also remove unused substitutes: sibling directories that processes created because `path` was locked.
+        Also remove unused fallback directories: siblings that processes created because `path` was locked.
         """
         directory = cls.create_and_lock(path, seconds)
         with contextlib.ExitStack() as undo:
@@ -253,7 +253,7 @@ class DatabaseDirectory:
 
     @property
     def temp_file_folder(self) -> Path:
-        """The folder for the temporary files of imports and exports."""
+        """The folder for the temporary files of imports, exports and cursors."""
         return self.path / _TEMP_FILE_FOLDER_NAME
 
     def invalidate_database_file(self) -> None:
@@ -261,11 +261,17 @@ class DatabaseDirectory:
         (self.path / _METADATA_FILE).unlink(missing_ok=True)
 
     def is_database_file_invalidated(self) -> bool:
-        """Return whether a database file was created here but has no metadata, as after its owner found it corrupt."""
+        """Return whether a database file was created here, but must not be reused because it has no metadata.
+
+        A process that finds the file corrupt deletes the metadata.
+        """
         return not (self.path / _METADATA_FILE).exists() and bool(self.generation_folders())
 
     def generation_folders(self) -> list[Path]:
-        """Return the numbered folders for the database file, oldest first. Each owner of the directory creates one."""
+        """Return the `generation-N` folders, oldest first.
+
+        Each process that takes over this directory moves the database file into a new such folder.
+        """
         return sorted(
             self.path.glob(f"{_GENERATION_FOLDER_PREFIX}{'[0-9]' * _GENERATION_FOLDER_NUMBER_DIGITS}")
         )
@@ -299,14 +305,17 @@ class DatabaseDirectory:
 
 
 def new_scratch_folder_path(directory: Path) -> Path:
-    """Return an unused path for a temporary folder in a database directory. The next owner removes leftovers."""
+    """Return an unused path for a temporary folder in the directory of a primary or replica.
+
+    If the folder is left behind, the next process that takes over the directory removes it.
+    """
     return directory / f"{_SCRATCH_FOLDER_PREFIX}{token_hex(8)}"
 
 
 def list_generation_folders(path: Path) -> list[Path]:
-    """Return the numbered folders for database files in the directory `path`, and in its substitute directories.
+    """Return the `generation-N` folders, which hold database files, in `path` and its fallback directories.
 
-    A substitute is a sibling directory that a process created because `path` was locked.
+    A fallback directory is a sibling that a process created because `path` was locked.
     """
     paths = [path, *path.parent.glob(f"{path.name}{_FALLBACK_DIRECTORY_NAME_INFIX}*")]
     return [folder for one in paths for folder in one.glob(f"{_GENERATION_FOLDER_PREFIX}*")]
@@ -365,9 +374,10 @@ def stop_direct_file_readers(folder: Path) -> None:
 
 
 def remove_generation_folder(folder: Path) -> None:
-    """Delete a folder with a database file.
+    """Delete a `generation-N` folder and the database file in it.
 
-    Its readers are stopped first, or they could mistake old data for current.
+    Client processes that read the file directly are stopped from doing so first, or they could mistake
+    its old data for current.
     """
     with contextlib.suppress(Corrupt):  # a reader that does not finish already has its files open
         stop_direct_file_readers(folder)
@@ -404,10 +414,10 @@ def _remove_directory(path: Path) -> None:
 
 
 class UnusedDirectoryCleaner:
-    """Deletes a node's unused database directories, such as those left by a primary that now runs on another node.
+    """Deletes a node's unused database directories, such as one left by a primary that moved to another node.
 
-    Every new owner of a directory creates a generation, which is a numbered folder for the database file.
-    `_first_seen_at_by_folder_path` holds the `boottime` at which each directory's newest generation was first seen.
+    Each process that takes over a directory creates a numbered folder in it. A directory therefore counts
+    as unused if it is unlocked, and its newest such folder was first seen long ago.
     """
 
     def __init__(self, databases: Path) -> None:
@@ -415,7 +425,7 @@ class UnusedDirectoryCleaner:
         self._first_seen_at_by_folder_path: dict[str, float] = {}
 
     def remove_unused_directories(self, now: float, seconds: float) -> None:
-        """Delete the unlocked database directories that have had no new owner for `seconds`. This blocks."""
+        """Delete the unlocked database directories that no process has taken over for `seconds`. This blocks."""
         self._first_seen_at_by_folder_path = {
             one: self._first_seen_at_by_folder_path.get(one, now)
             for one in self._newest_generation_folder_paths()

@@ -170,18 +170,22 @@ class DatabaseFileGeneration:
 
     @property
     def applied_position(self) -> Bookmark:
-        """The position up to which the database file certainly contains every entry."""
+        """The log position up to which all entries are known to be applied to the database file."""
         return self.file_metadata.applied_position
 
     @property
     def replay_target_position(self) -> Bookmark | None:
-        """The position up to which the file may contain partly applied entries, or None."""
+        """The log position that an unfinished replay or checkpoint was to reach, or None if there is none.
+
+        Log entries up to this position may be only partly written to the database file.
+        """
         return self.file_metadata.replay_target_position
 
     def set_replay_target_position(self, goal: Bookmark) -> None:
-        """Record that the committed entries up to `goal` are about to be written. Call this before writing them.
+        """Store in the file's metadata that the committed log entries up to `goal` are about to be applied.
 
-        Raises `Corrupt` if the file may already contain parts of later entries.
+        Call this before writing their pages, so that the next process can detect a partly written file.
+        Raises `Corrupt` if the file may already contain parts of entries after `goal`.
         """
         if (
             self.file_metadata.replay_target_position
@@ -287,11 +291,14 @@ def _remove_other_generations(directory: DatabaseDirectory, kept: Path) -> None:
 
 
 class DatabaseFileReplay:
-    """Applies log chunks directly to a database file, without a WAL, to bring a new primary's file up to date.
+    """A context manager that writes log entries straight into a database file, up to the entry `position`.
 
-    SQLite must not have the file open. Entering this context stores the committed entry `position` as the replay target
-    in the file's metadata. Leaving it records `position` as applied, if it was reached without an error. An earlier
-    replay's target beyond `position` is kept.
+    It brings a new primary's file up to date without a WAL. SQLite must not have the file open, and
+    `position` must be committed.
+
+    On entry, the file's metadata records `position` as the target, so that an interrupted replay can be
+    detected. If an interrupted replay had a later target, that one is kept. On exit without an error,
+    `position` is recorded as applied, or `Corrupt` is raised if it was not reached.
     """
 
     def __init__(self, generation: DatabaseFileGeneration, position: Bookmark) -> None:

@@ -65,12 +65,15 @@ class ImportExportTempFile:
             return os.pread(file.fileno(), length, offset)
 
     def digest(self, check: Callable[[], None]) -> str:
-        """Return the digest of the file's contents. `check` is called between blocks and may raise."""
+        """Return the hash of the file's contents. `check` is called between blocks, and raises to cancel."""
         with translate_temp_file_os_errors(self.path):
             return compute_file_digest(self.path, check)
 
     def remove(self) -> None:
-        """Delete the file and SQLite's files beside it. Errors are ignored, as the next process deletes leftovers."""
+        """Delete the file and any `-journal`, `-wal` and `-shm` files of it.
+
+        Errors are ignored, because the next process that uses the folder empties it.
+        """
         for suffix in ("", "-journal", "-wal", "-shm"):
             with contextlib.suppress(OSError):
                 self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)

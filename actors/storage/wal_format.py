@@ -134,7 +134,10 @@ def native_byte_order() -> ByteOrder:
 
 
 def checksum(data: bytes | memoryview, start: Checksum, order: ByteOrder) -> Checksum:
-    """Continue the WAL checksum `start` over `data`, a multiple of 8 bytes. Use this only for short data."""
+    """Return SQLite's WAL checksum of `data`, continuing from the checksum `start`.
+
+    The length must be a multiple of 8 bytes. This loops in Python, so use it only for short data.
+    """
     s1, s2 = start
     words = struct.unpack(f"{'<' if order == 'little' else '>'}{len(data) // 4}I", data)
     for x0, x1 in zip(words[::2], words[1::2], strict=True):
@@ -146,7 +149,11 @@ def checksum(data: bytes | memoryview, start: Checksum, order: ByteOrder) -> Che
 def write_page_into_frame_buffer(
     frames: bytearray, index: int, page: int, database_pages: int, content: bytes | memoryview
 ) -> None:
-    """Write a page into frame `index` (from 0) of a buffer. `fill_frame_checksums` adds the salts and the checksum."""
+    """Write page number `page` with its `content` into frame `index` (from 0) of a buffer of WAL frames.
+
+    `database_pages` is the database's size for a commit frame, and otherwise 0. `fill_frame_checksums`
+    adds the salts and the checksum later.
+    """
     offset = index * FRAME_BYTES
     _FRAME_HEADER_NO_CHECKSUM_STRUCT.pack_into(frames, offset, page, database_pages, b"")
     frames[offset + FRAME_HEADER_BYTES : offset + FRAME_BYTES] = content

@@ -74,7 +74,11 @@ class BlockingConnection:
         self._frame_parser.max_frame_bytes = limits.MAX_FRAME_BYTES
 
     def request(self, query: Query, seconds: float) -> Answer | Failure:
-        """Send a query and return its response. Raise `NoReply` after `seconds`, or `ParameterError` for bad values."""
+        """Send a query, block until its response arrives, and return the response.
+
+        Raises `NoReply` if none arrives within `seconds`, and `ParameterError` if the query's parameters
+        cannot be encoded.
+        """
         if os.getpid() != self._creator_pid:
             raise Unreachable(
                 self._actor_name,

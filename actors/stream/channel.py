@@ -39,7 +39,7 @@ class Multiplexer(Protocol):
         ...
 
     def send_frame(self, kind: int, number: int, payload: bytes | bytearray | memoryview = b"") -> None:
-        """Queue a frame for the next flush."""
+        """Queue a frame of type `kind` for channel `number`. It is sent when the socket is next flushed."""
         ...
 
     def schedule_channel_send(self, channel: MultiplexedChannel) -> None:
@@ -126,7 +126,7 @@ class MultiplexedChannel(asyncio.Transport):
         return self.buffered_bytes - self._bytes_received_while_paused - self._send_backlog_head_offset
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Do nothing, because every connection has the limit SOCKET_WRITE_BUFFER_BYTES."""
+        """Ignore the requested limits, because a channel always pauses writes above `SOCKET_WRITE_BUFFER_BYTES`."""
 
     def pause_reading(self) -> None:
         """Stop granting flow control credit to the peer, so that it stops sending.

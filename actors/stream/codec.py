@@ -45,7 +45,10 @@ _MIN_FRAME_LENGTH: Final = FRAME_HEADER_STRUCT.size - _FRAME_LENGTH_FIELD_BYTES
 
 
 class ProtocolViolation(Exception):
-    """The peer sent bytes that the protocol does not allow, so the connection must end. This error is never sent."""
+    """The peer sent bytes that the protocol does not allow, so the connection must end.
+
+    The exception stays in this process, and is never sent to the peer as a reply.
+    """
 
 
 class Frame(NamedTuple):
@@ -114,10 +117,10 @@ def append_frame(
 
 
 def append_message_frame(buffer: bytearray, kind: int, number: int, payload: WireMessage) -> int:
-    """Encode a payload as a frame at the end of `buffer`, and return the payload's size in bytes.
+    """Encode the message `payload` as a frame at the end of `buffer`. Return its size without the header.
 
     Raises `ParameterError` for a query that cannot be encoded or has values that SQLite does not support.
-    Raises ValueError, TypeError or OverflowError for any other payload that cannot be encoded. An error
+    Raises ValueError, TypeError or OverflowError for any other message that cannot be encoded. An error
     leaves the buffer unchanged.
     """
     start = len(buffer)
@@ -140,14 +143,14 @@ def append_message_frame(buffer: bytearray, kind: int, number: int, payload: Wir
 
 
 def encode_wire_message(payload: WireMessage) -> bytes:
-    """Encode a payload without a frame header. Raises the same errors as `append_message_frame`."""
+    """Encode a message as MessagePack, without a frame header. Raises the errors of `append_message_frame`."""
     buffer = bytearray()
     append_message_frame(buffer, REQUEST, 0, payload)
     return bytes(memoryview(buffer)[FRAME_HEADER_STRUCT.size :])
 
 
 def decode_wire_message(encoded: bytes | memoryview) -> WireMessage:
-    """Decode and validate a payload. Raise `ProtocolViolation` if it is invalid."""
+    """Decode a request or reply from MessagePack. Raise `ProtocolViolation` if it is invalid."""
     try:
         payload = _DECODER.decode(encoded)
         if isinstance(payload, Answer):

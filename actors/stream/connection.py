@@ -239,8 +239,8 @@ class SendBuffer:
 class DeferredReply(asyncio.Future[_ReplyT]):
     """A future that a handler returns in place of a reply. The connection sends the reply as soon as it is resolved.
 
-    Other callers can await it like any future. The connection sets `send_reply_callback`, which avoids a turn of the event
-    loop.
+    Other callers can await it like any future. The connection sets `send_reply_callback`, which avoids a turn of the
+    event loop.
     """
 
     send_reply_callback: Callable[[_ReplyT], None] | None = None
@@ -306,7 +306,10 @@ class Connection(asyncio.Protocol):
     # Sending requests
 
     def send_with_callback(self, message: WireMessage, on_reply: _ReplyCallbackOrFuture) -> None:
-        """Send a request. `on_reply` gets the reply, an error or None exactly once, and never during this call."""
+        """Send a request, and pass its reply, its error, or None for an empty reply to `on_reply`.
+
+        `on_reply` is a callback or a future. It gets the result exactly once, and never during this call.
+        """
         refusal = self._error_preventing_send()
         if refusal is None:
             try:
@@ -342,9 +345,9 @@ class Connection(asyncio.Protocol):
     async def request(
         self, message: WireMessage, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
     ) -> WireMessage | None:
-        """Send a request and return its reply, even if the reply is a `Failure`, which carries an error and a bookmark.
+        """Send a request and return its reply, or None for an empty reply. Raise `NoReply` after `seconds`.
 
-        `call` raises the error of such a reply instead.
+        An error reply is returned as a `Failure`, which also carries a bookmark. `call` raises it instead.
         """
         return await self._wait_with_timeout(self.start_request(message), seconds)
 
@@ -394,9 +397,9 @@ class Connection(asyncio.Protocol):
         self._closed_future.add_done_callback(check)
 
     def fence(self, actor: str, reason: str) -> None:
-        """Reject all further requests with `Unreachable`, and send only errors in response to earlier ones.
+        """Stop serving the peer: reject new requests with `Unreachable`, and answer running ones with errors.
 
-        Responses that are already queued still leave, and this side can still send requests.
+        Responses that are already queued are still sent, and this side can still send its own requests.
         """
 
         def reject(connection: Connection, payload: WireMessage) -> None:
@@ -434,7 +437,10 @@ class Connection(asyncio.Protocol):
         await self.wait_stopped()
 
     def begin_shutdown(self) -> None:
-        """Send GOAWAY, close the connection, and cancel the coroutines of its handlers except the calling one."""
+        """Start an orderly close, and cancel the running request handlers except the one that calls this.
+
+        As in HTTP/2, a final GOAWAY frame tells the peer which of its requests never ran.
+        """
         if self._close_reason is None:
             self._send_buffer.queue_frame(GOAWAY, self._last_handled_request_number)
             self._send_buffer.flush_skipping_simulated_delay()
@@ -530,7 +536,8 @@ class Connection(asyncio.Protocol):
     def _error_preventing_send(self) -> Error | None:
         """Return the error that prevents sending a request now, or None if a request can be sent.
 
-        The limit on unsent bytes applies only while the transport is paused or writes are delayed.
+        The connection may be closed, or have too many requests in flight or too many unsent bytes. Unsent bytes
+        are checked only while the transport is paused or a simulated network delay holds writes back.
         """
         if self._close_reason is not None:
             return Unreachable(self.peer.actor_name, self._close_reason)

@@ -24,7 +24,7 @@ class ConnectionGroup:
         return iter([*self._connections])
 
     def add(self, connection: Connection) -> None:
-        """Add a connection that has not handled a request yet."""
+        """Add a new connection before it handles any request. If the group rejects requests, so will it."""
         self._connections[connection] = None
         connection.on_closed_and_handlers_done(lambda: self._connections.pop(connection))
         if self.is_fenced:

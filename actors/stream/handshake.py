@@ -46,7 +46,10 @@ ACTOR_STOPPED_REASON: Final = "the actor has stopped"
 
 
 def derive_auth_key(token: bytes, system_id: str) -> bytes:
-    """Derive the system's 32-byte key: HKDF-SHA256 (RFC 5869) of the cluster's token, salted with the system's id."""
+    """Return the 32-byte key with which a raylite system's processes authenticate their connections.
+
+    It is HKDF-SHA256 (RFC 5869) of the cluster's secret `token`, salted with `system_id`.
+    """
     return hkdf(token, system_id.encode(), b"raylite stream")
 
 

@@ -49,7 +49,10 @@ It starts short, because the first measured round trip is often inflated by star
 
 
 class MultiplexedSocket(asyncio.Protocol):
-    """One end of a socket that carries many connections. The dialler opens channels, and the listener accepts them."""
+    """One end of a socket between two processes that carries many connections, each on its own channel.
+
+    Only the side that connected opens channels. The listening side accepts them.
+    """
 
     def __init__(
         self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, *,
@@ -93,10 +96,10 @@ class MultiplexedSocket(asyncio.Protocol):
         return len(self._channels)
 
     async def open_channel(self, actor: str, caller: LocalActor, kind: type[_ConnectionT]) -> _ConnectionT:
-        """Open a channel to an actor in the peer's process, and return a connection of class `kind` on it.
+        """Open a channel from `caller` to `actor` in the peer process. Return a connection of class `kind` on it.
 
-        Connecting to a hosted primary or replica takes one round trip. Connecting to the peer itself takes
-        none. Raises `Unreachable` if the channel cannot be opened.
+        If `actor` owns the socket's other end, this returns at once. For a primary or replica that the peer
+        hosts, it waits one round trip for acceptance. Raises `Unreachable` if the channel cannot be opened.
         """
         if self._close_reason is not None:
             raise Unreachable(actor, self._close_reason)
@@ -165,7 +168,7 @@ class MultiplexedSocket(asyncio.Protocol):
         return self._send_buffer.is_writing_paused
 
     def send_frame(self, kind: int, number: int, payload: BytesLike = b"") -> None:
-        """Queue a frame for the next flush."""
+        """Queue a frame of type `kind` for channel `number`. It is sent when the socket is next flushed."""
         if self._close_reason is None:
             self._send_buffer.queue_encoded_frame(kind, number, payload)
             self._flush_soon()

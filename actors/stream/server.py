@@ -265,7 +265,7 @@ class Server:
             next(iter(self._sockets_in_handshake)).close()
 
     def on_handshake_failed(self, accepted: _ServerHandshakeProtocol) -> None:
-        """Forget a socket that closed before its handshake was complete."""
+        """Count a failed handshake and stop tracking its socket, which closed before it was authenticated."""
         self._sockets_in_handshake.pop(accepted, None)
         self.failed_handshake_count += 1
 
@@ -377,15 +377,18 @@ class _ServerHandshakeProtocol(asyncio.Protocol):
 
 
 async def connect(
-    identity: Identity, endpoint: Endpoint, handler: RequestHandler, *, on_crash: CrashCallback = report_crash_to_event_loop,
+    identity: Identity, endpoint: Endpoint, handler: RequestHandler, *,
+    on_crash: CrashCallback = report_crash_to_event_loop,
     tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
     write_batcher: WriteBatcher | None = None,
     seconds: float = limits.CONNECT_TIMEOUT_SECONDS, connections: ConnectionGroup | None = None,
 ) -> Connection:  # fmt: skip
-    """Return an authenticated connection to the endpoint's actor within `seconds`. It joins `connections`.
+    """Connect to the actor at `endpoint` within `seconds`, and return the authenticated connection.
 
-    Raises `Unauthorized` if the peer has another key. Raises `Unreachable` if nothing responds at the
-    address, another actor listens there, or the peer uses another protocol version.
+    `handler` serves the peer's requests. The connection is added to the group `connections`, if given.
+
+    Raises `Unauthorized` if the peer has a different authentication key. Raises `Unreachable` if nothing
+    responds at the address, another actor listens there, or the peer uses another protocol version.
     """
     factory = _ConnectionFactory(
         identity.region, distance, write_batcher or WriteBatcher(asyncio.get_running_loop())

@@ -16,7 +16,7 @@ from raylite.policies.errors import Overloaded, StorageFull, Unreachable
 
 
 class Checkpointer:
-    """Copies the WAL into the database file, but only while every entry in the WAL is committed.
+    """Checkpoints a primary's WAL, but only while a quorum has committed every transaction in it.
 
     Attributes:
         disk_full_error: The error of the last checkpoint if it ran out of disk space, or None.

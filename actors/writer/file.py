@@ -105,12 +105,12 @@ class PrimaryDatabaseFile:
     def run_query(
         self, query: Query, seconds: float, refusal: Error | None = None, cursor: Cursor | None = None
     ) -> JobResult:
-        """Run a query, and pass the log chunks of its commits to the `deliver` callback.
+        """Run a query on the write connection within `seconds`. Each commit becomes a log entry for replication.
 
         If `refusal` is set, the query may only read, and a write fails with that error.
 
-        A query whose idempotency key is known gets its stored outcome. If the key may have been forgotten, the query
-        does not run, and fails with `KeyForgotten`.
+        A retry whose idempotency key is known does not run, and gets the stored result or error. If the key may
+        have been evicted, the query does not run either, and fails with `KeyForgotten`.
         """
         before, stored = (
             self._log_entry_writer.last_chunk_position,
@@ -136,9 +136,10 @@ class PrimaryDatabaseFile:
         return self.build_job_result(execution, before)
 
     def resolve_in_doubt_write(self, query: Query) -> JobResult:
-        """Return the stored result or error of the write with the query's idempotency key, without using SQLite.
+        """Return the stored result or error of a write whose response was lost, found by its idempotency key.
 
-        If the write has not run, it is recorded as abandoned, so that it never runs.
+        If the write has not run, an error is logged under its key and returned, so that a delayed attempt can
+        never run. SQLite is not used.
         """
         before, stored = (
             self._log_entry_writer.last_chunk_position,
@@ -200,7 +201,10 @@ class PrimaryDatabaseFile:
             self._running_queries = self._query_outcomes_to_store = ()
 
     def append_query_outcome_to_log(self, query: Query, outcome: ExecutionResult) -> None:
-        """Create a log entry with only the query's result or error, so that no other attempt at the query can run."""
+        """Append a log entry that changes no page, and stores `outcome` under the query's idempotency key.
+
+        Any other attempt at the query then gets this result or error instead of running.
+        """
         with self.store_query_outcomes_on_commit((query,), (outcome,)):
             self._on_new_log_chunks(
                 [self._log_entry_writer.create_empty_entry(self._encode_query_outcomes([outcome]))]
@@ -226,7 +230,10 @@ class PrimaryDatabaseFile:
             return self.build_job_result(write(self.engine), before)
 
     def replace_database_content(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
-        """Copy `source` over the database, as one log entry. Return the previous bookmark and the job's result."""
+        """Overwrite the database with the content of `source`, as one log entry.
+
+        Return the log position before that entry, and a `JobResult` with the position after it.
+        """
         before = self._log_entry_writer.last_chunk_position
         self.engine.replace_database(source)
         position = self._log_entry_writer.last_chunk_position
@@ -280,7 +287,10 @@ class PrimaryDatabaseFile:
         self._on_new_log_chunks([self._log_entry_writer.create_membership_entry(members)])
 
     def checkpoint(self, committed: Bookmark) -> int:
-        """Copy the WAL into the database file if all of it is committed. Return the WAL's used size afterwards."""
+        """Checkpoint the WAL, unless it has log entries after `committed`, the position that a quorum has stored.
+
+        Return the bytes of the WAL that are still in use, which is 0 after a complete checkpoint.
+        """
         if committed.digest != self._log_entry_writer.last_chunk_position.digest:
             return self._wal_reader.used_wal_bytes
         self._file_generation.set_replay_target_position(committed)

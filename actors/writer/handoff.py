@@ -12,9 +12,10 @@ from raylite.policies import limits
 
 
 class LogChunkHandoffQueue:
-    """Carries new chunks from the writer's thread to the event loop, no faster than the followers commit them.
+    """A queue that carries chunks (parts of log entries) from the writer's thread to the event loop.
 
-    The loop takes the chunks before it handles the results of the queries that created them.
+    It blocks the writer while too many chunks await a quorum. The loop takes the chunks, for replication,
+    before it handles the results of the queries that created them.
     """
 
     def __init__(self, deliver: Callable[[Sequence[NewlyWrittenChunk]], None]) -> None:
@@ -61,6 +62,9 @@ class LogChunkHandoffQueue:
             self._on_new_log_chunks(chunks)
 
     def close(self) -> None:
-        """Discard all chunks from now on, because clients were told that their writes were not applied."""
+        """Stop passing log chunks on for replication, and unblock the writer's thread.
+
+        Queued and later chunks are discarded, because clients were told that those writes were not applied.
+        """
         self._is_closed = True
         self._put_allowed_event.set()  # nothing more will be committed, and `stop` waits for the thread

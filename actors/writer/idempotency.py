@@ -46,7 +46,10 @@ class _StoredWriteOutcome(msgspec.Struct, frozen=True, array_like=True):
 
 
 def encode_outcome(execution: ExecutionResult) -> bytes:
-    """Encode a write's result or error for the log. A result above `OUTCOME_BYTES` becomes `OutcomeNotKept`."""
+    """Encode a write's result or error for its log entry, from which a retry of the write is answered.
+
+    A result that is larger than `OUTCOME_BYTES` is replaced by the error `OutcomeNotKept`.
+    """
     results, error = execution.results, execution.error
     size = sum([_RESULT_OVERHEAD_BYTES + sum(map(len, one.columns)) for one in results])
     for row in chain.from_iterable([one.rows for one in results]):

@@ -65,7 +65,8 @@ class WriteJob(ScheduledRequest):
     """A request that needs the write connection. Only `run` is called off the event loop.
 
     Attributes:
-        group_commit_compatibility_key: Jobs share a group only with jobs of the same kind, and overtake other kinds to join it.
+        group_commit_compatibility_key: Jobs share a group only with jobs of the same kind, and overtake other kinds to
+            join it.
         requires_group_commit: Whether the job runs in a `GroupCommit` even when it is alone, so that `run` is never
             called.
         may_join_group_commit: Whether the job may share a SQLite transaction with other jobs.
@@ -112,11 +113,14 @@ class WriteJob(ScheduledRequest):
         raise NotImplementedError
 
     def describe_resource_wait_timeout(self) -> str:
-        """Return the error text for a job that timed out while its group waited for a resource."""
+        """Return the error text for a job that timed out waiting for a resource that its group commit needs.
+
+        An example is a child process in which to run users' Python functions.
+        """
         raise NotImplementedError
 
     def add_failure_details(self, failure: Failure, execution: ExecutionResult) -> Failure:
-        """Return the failure response of a job that has run. Subclasses can add details to it."""
+        """Return the error response `failure` unchanged. A subclass can add details from `execution` to it."""
         return failure
 
 
@@ -158,11 +162,11 @@ class GroupCommit(abc.ABC):
 
 
 class InternalWriteJob(WriteJob):
-    """A job that is not a client's query, such as an import. It runs alone, and its timeout starts at once.
+    """A write job that is not a client's query, such as an import. It never joins a group commit.
 
     Args:
-        seconds: The timeout.
-        bookmark: A log entry that the database must have, or "".
+        seconds: The timeout, counted from the job's creation.
+        bookmark: A position that the database's log must contain, or "" for no such requirement.
     """
 
     def __init__(self, seconds: float, bookmark: str = "") -> None:
@@ -177,15 +181,15 @@ class JobRunner(Protocol):
     """
 
     async def wait_until_primary_is_open(self, seconds: float) -> None:
-        """Wait for up to `seconds` while the primary is opening."""
+        """Wait until the starting primary has opened its database, for at most `seconds`."""
 
     async def run(self, database_id: str, job: InternalWriteJob) -> tuple[JobResult, Bookmark]:
         """Queue a write job. Return its result and bookmark, once every log entry that the job saw is committed."""
         ...
 
     def track_query_once_primary_is_open(self, database_id: str) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that waits for the primary to open, and then counts as a query in flight.
+        """Return a context manager that waits until the primary is open, and counts its block as a running query.
 
-        A drain of the primary therefore waits until the `async with` block has ended.
+        A primary that lets its running queries finish before it stops therefore also waits for the block.
         """
         ...

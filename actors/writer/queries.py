@@ -42,12 +42,10 @@ class QueryJob(WriteJob):
         return result
 
     def may_run_on_event_loop(self, file: PrimaryDatabaseFile) -> bool:
-        """Return whether the query is short enough to run on the event loop.
+        """Return whether the query is known to be short enough to run on the event loop instead of a thread.
 
-        That holds for a point statement (one without a loop, trigger or function call), and for the commit of a few
-        point statements.
-
-        If the query is not known to be a point statement, `run` records its plan.
+        That holds for a statement whose plan has no loop, trigger or function call, and for the COMMIT of a few
+        such statements. Any other statement is marked so that `run` records its plan for the next time.
         """
         query, transaction = self.query, self.transaction
         if transaction is not None and query.mode is Mode.COMMIT:

@@ -77,7 +77,10 @@ class TransactionManager:
         job.transaction = transaction
 
     def on_transaction_query_ended(self, transaction: InteractiveTransaction, error: Error | None) -> None:
-        """Start the idle timeout for the client's next query, or close the transaction if the step ended it."""
+        """After a transaction's query, start the idle timeout, or forget the transaction if it is no longer open.
+
+        `error` is the query's error, if any. It is kept as the reason why the transaction ended.
+        """
         if transaction.state is TransactionState.ENDED:
             return
         if transaction.end_reason or self._writer.open_transaction is not transaction:

@@ -32,7 +32,8 @@ class WalCommit(msgspec.Struct, frozen=True):
 
     Attributes:
         database_page_count: The size of the database after the transaction.
-        page_and_frame_numbers: The number of each changed page and the frame of its last version, sorted by page number.
+        page_and_frame_numbers: The number of each changed page and the frame of its last version, sorted by page
+            number.
         wal_salts: The WAL's salts. The frames stay valid until the salts change.
     """
 
@@ -50,9 +51,9 @@ class _RecentFrames(msgspec.Struct, frozen=True):
 
 
 class WalReader:
-    """Reads the commits in a `-wal` file that one connection writes.
+    """Reads the pages of committed transactions from a `-wal` file that one SQLite connection writes.
 
-    `read_commit` belongs to that connection's thread. Any thread may call `read_page`.
+    Call `read_commit` only on that connection's thread. Any thread may call `read_page`.
     """
 
     def __init__(self, path: Path) -> None:

@@ -72,7 +72,7 @@ class WriterOwner(Protocol):
     """The callbacks through which a `Writer` reports results to its primary, and asks whether writes are allowed."""
 
     def on_write_finished(self, job: WriteJob, result: JobResult) -> None:
-        """Respond to a job that has run, once its log entry has a quorum."""
+        """Take the result of a job that has run, and send it to the client once a quorum has its log entry."""
 
     def fail_request(self, request: ScheduledRequest, error: Error) -> None:
         """Respond to the request with an error."""
@@ -88,10 +88,10 @@ class WriterOwner(Protocol):
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
 
     def report_corruption(self, error: Exception) -> None:
-        """End the primary, because the file no longer matches the log."""
+        """Stop the primary, because its database file no longer matches the replicated log."""
 
     def on_statement_stuck(self, error: Error) -> None:
-        """End the primary, because a statement cannot be stopped."""
+        """Stop the primary, because a timed-out SQL statement keeps running although it was interrupted."""
 
     def crash(self, error: BaseException) -> None:
         """Crash the primary after an unexpected exception, which indicates a bug.
@@ -102,15 +102,16 @@ class WriterOwner(Protocol):
 
 
 class Writer:
-    """Runs one job, or one group of jobs, at a time on the write connection. All methods belong to the event loop.
+    """Runs one job, or one group commit, at a time on a primary's only write connection.
 
-    The writer chooses, in this order:
+    Call all methods on the event loop. The next work is chosen in this order:
 
-    1. The next step of the open transaction, or a check of an idempotency key, which overtakes that transaction.
+    1. The next query of the open transaction, or a lookup of whether an earlier write took effect. The
+       lookup does not wait for that transaction to end.
     2. The rollback of an abandoned transaction.
     3. Maintenance, such as a checkpoint.
-    4. The head of the queue, with the jobs that can join its group. A group that lacks a resource steps aside, so that
-       other writes do not wait for it.
+    4. The head of the queue, with the jobs that can join its group commit. A group that lacks a resource,
+       such as a child process, waits outside the queue, so that other writes do not wait for it.
 
     Attributes:
         open_transaction: The transaction that is open on the connection.
@@ -186,7 +187,7 @@ class Writer:
             self._start_queued_jobs()
 
     def reject_if_queued(self, job: WriteJob, error: Error) -> None:
-        """Reject a job if it is still queued."""
+        """Remove a job from the queue and fail it with `error`. Do nothing if it is no longer queued."""
         if (
             self._queue.remove(job)
             or self._priority_queue.remove(job)
@@ -231,7 +232,10 @@ class Writer:
             self._loop.call_soon(self._start_queued_jobs)
 
     def stop(self) -> None:
-        """Reject everything that is queued, and interrupt a running group. A job that runs alone continues."""
+        """Close the writer: fail all queued jobs and maintenance, and interrupt a running group commit.
+
+        A running job that is not part of a group commit continues.
+        """
         self._apply_state_transition(WriterEvent.CLOSE)
         if self._group_commit_wait_timer is not None:
             self._group_commit_wait_timer.cancel()

@@ -56,7 +56,7 @@ def _classes_by_name(root: type[Error]) -> dict[str, type[Error]]:
 
 
 def encode(error: Error) -> tuple[str, tuple[str | int | float, ...]]:
-    """Return the class name and fields of an error."""
+    """Return an error's class name and constructor arguments, from which `decode` rebuilds it without pickle."""
     return type(error).__name__, error.args
 
 

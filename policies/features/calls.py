@@ -28,13 +28,12 @@ _CALL_PLACEHOLDER_SQL_PREFIX: Final = "CALL "
 class Call(Query, frozen=True):
     """A request to run a user's Python function in a transaction on the primary.
 
-    The request is routed and retried like any write, with an idempotency key.
-
-    Its one statement is never run, and only names the function in `raylite queries`, statistics and traces.
+    It is a `Query`, so it is routed and retried like any write, with an idempotency key. Its SQL is a
+    placeholder that never runs, and only names the function in `raylite queries`, statistics and traces.
 
     Attributes:
         pickled_function: The pickled function.
-        function_digest: The digest of `pickled_function`, under which the function's process caches it.
+        function_digest: The hash of `pickled_function`, under which the process that runs it caches it.
         pickled_arguments: The pickled tuple of arguments.
         python_version: The client's `PYTHON_VERSION`.
     """

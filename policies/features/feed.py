@@ -53,7 +53,8 @@ class FeedSettings(msgspec.Struct, frozen=True):
     Attributes:
         tables: The tables whose changes are recorded.
         absent: The former names of recorded tables. A table that takes such a name is recorded too.
-        disabled: The tables that were recorded earlier, so that enabling one again leaves a gap.
+        disabled: The tables whose recording was switched off. If one is enabled again, the feed gets a
+            `RecordingGapEntry`, which tells consumers that changes are missing.
     """
 
     tables: tuple[FeedTable, ...] = ()
@@ -64,7 +65,10 @@ class FeedSettings(msgspec.Struct, frozen=True):
 
 
 class FeedSettingsChange(msgspec.Struct, frozen=True):
-    """A change to the change feed's settings, sent as JSON. A retention limit of None is left unchanged."""
+    """A request, sent as JSON, to start (`enable`) or stop (`disable`) recording tables in the change feed.
+
+    `keep_seconds` and `keep_bytes` set the feed's retention limits. None leaves a limit unchanged.
+    """
 
     enable: tuple[str, ...] = ()
     disable: tuple[str, ...] = ()
@@ -73,7 +77,10 @@ class FeedSettingsChange(msgspec.Struct, frozen=True):
 
 
 class TableHeaderEntry(msgspec.Struct, array_like=True, tag=0):
-    """A change feed item that names the table and columns of the `RowChangeEntry` items after it in the same record."""
+    """A change feed item that names the table and columns of the `RowChangeEntry` items that follow it.
+
+    It applies only within its own record, which is a list of items that are stored together.
+    """
 
     table: str
     columns: list[str]
@@ -105,13 +112,16 @@ FeedEntry = TableHeaderEntry | RowChangeEntry | SchemaChangeEntry | RecordingGap
 
 
 class FeedCursor(msgspec.Struct, frozen=True):
-    """A position in the change feed. Within one history, a later cursor's text sorts after an earlier one's.
+    """A consumer's position in a database's change feed. The cursors of one database sort as text.
+
+    The feed consists of records. Each is a list of changes, stored in one or more rows of the feed's table.
 
     Attributes:
-        history_id: Identifies the database, as in its bookmarks.
-        position: The position of a record's last row.
+        history_id: A hash of the database's id, as in its bookmarks.
+        position: The primary key of the last row of the record that the cursor points into.
         changes_consumed: How many changes of that record precede the cursor, or `ALL_CHANGES_CONSUMED`.
-        transaction_id: The random id of the record's transaction. A restore reuses positions, but never these ids.
+        transaction_id: The random id of the record's transaction. A restore reuses positions, but never
+            these ids.
     """
 
     history_id: bytes

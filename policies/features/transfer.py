@@ -73,10 +73,10 @@ class WriteImport(_Message, frozen=True):
 
 
 class RunImport(_Message, frozen=True):
-    """A request to apply the uploaded file with this digest in one transaction, within `seconds`.
+    """A request to import the uploaded file in one transaction, within `seconds`.
 
-    The response is `ImportCommitted`. With `returns_statement_results`, it has the results of the statements. Error
-    messages call the file `name`.
+    The file's hash must equal `file_digest`. `name` is the file name that error messages show. The response
+    is `ImportCommitted`, which includes the statements' results if `returns_statement_results` is set.
     """
 
     transfer_id: str

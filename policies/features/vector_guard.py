@@ -29,9 +29,11 @@ _MAX_NAME_CHARACTERS_IN_ERROR: Final = 80
 
 
 def check_vector_object_access(sql: str, *, readonly: bool) -> None:
-    """Raise `NotAllowed` if a user's statement changes or builds on a vector index's internal tables or triggers.
+    """Raise `NotAllowed` if a user's statement misuses a vector index's internal tables, indexes or triggers.
 
-    This covers all of the index's schema objects. A query of its vec1 virtual table is rejected too.
+    A read may name any of them except the virtual table of the vec1 extension. A write may name none,
+    except to create, or insert into, the table of requests to create or drop vector indexes. A read-only
+    PRAGMA is always allowed.
     """
     word = first_word(sql)
     if (readonly and word == "PRAGMA") or creates_index_ddl_requests_table(sql):
@@ -44,15 +46,16 @@ def check_vector_object_access(sql: str, *, readonly: bool) -> None:
 
 
 def check_not_vector_table(name: str) -> None:
-    """Raise `NotAllowed` if the table belongs to a vector index, so that users must not load rows into it."""
+    """Raise `NotAllowed` if `name` is reserved for vector indexes, whose tables users must not load rows into."""
     if is_vector_index_object(name):
         raise _reserved_name_error(name)
 
 
 def vector_object_names_in(sql: str) -> Iterator[str]:
-    """Yield, in lower case, each token that SQLite could read as the name of a vector index's table, index or trigger.
+    """Yield, in lower case, each SQL token that could name a vector index's internal table, index or trigger.
 
-    SQLite accepts a string as a name. A string is certainly a value after `=`, and in a list that precedes any FROM.
+    String literals count too, because SQLite accepts them as identifiers. They are skipped only where they
+    must be values: in a query or row change, after `=` or in a list that precedes any FROM.
     """
     has_values = first_word(sql) in _SELECT_AND_DML_KEYWORDS
     previous, has_from = "", False

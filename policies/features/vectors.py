@@ -89,9 +89,10 @@ class VectorIndex(msgspec.Struct, frozen=True):
 
 
 def needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:
-    """Return whether a vector index should be trained: its table is too large for exact search.
+    """Return whether a vector index over `rows` vectors should be trained for approximate search.
 
-    An index that was trained before is trained again only after its table has grown enough.
+    The table must be too large for exact search, and its vectors must have enough `dimensions`. It must
+    also have grown by `_RETRAINING_GROWTH_FACTOR` from `trained_rows`, its size at the last training or 0.
     """
     is_large = rows >= limits.VECTOR_EXACT_ROWS and dimensions >= limits.MIN_VECTOR_DIMENSIONS_FOR_TRAINING
     return is_large and rows >= _RETRAINING_GROWTH_FACTOR * trained_rows
@@ -115,7 +116,10 @@ def squared_norm_sql(value: str, dimensions: int) -> str:
 
 
 def valid_vector_condition_sql(value: str, dimensions: int) -> str:
-    """Return an SQL condition that is true for a vector that an index accepts, and otherwise false."""
+    """Return an SQL condition, never NULL, for whether the expression `value` is a vector that can be indexed.
+
+    That is a BLOB of `dimensions` float32 values, without NaN, within `MAX_SQUARED_NORM`.
+    """
     return f"ifnull({squared_norm_sql(value, dimensions)} <= {MAX_SQUARED_NORM}, 0)"
 
 

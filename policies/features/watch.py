@@ -14,6 +14,9 @@ QUERY_RESULTS_DIGEST_BYTES: Final = 16
 
 
 def results_digest(results: Sequence[Rows]) -> bytes:
-    """Return a hash of a query's column names and rows. It distinguishes 1 from 1.0, and ignores the statistics."""
+    """Return a hash of a query's column names and rows, to detect that a live query's result has changed.
+
+    It distinguishes 1 from 1.0, and ignores metadata such as the query's duration.
+    """
     encoded = msgspec.msgpack.encode([(one.columns, one.rows) for one in results])
     return blake2b(encoded, digest_size=QUERY_RESULTS_DIGEST_BYTES).digest()

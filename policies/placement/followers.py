@@ -40,11 +40,12 @@ FAILURE_DOMAIN_KEY_FUNCTIONS: tuple[Callable[[FollowerLocation], tuple[str, ...]
 def choose_primary_region(
     hint: str | None, creator: str, with_nodes: Collection[str], regions: Regions
 ) -> str | None:
-    """Choose the region for a new database's primary: the location hint, or else the creating client's region.
+    """Return the preferred region for a new database's primary, or None for any region.
 
-    If that region has no nodes, the nearest region with nodes is chosen.
+    That is the user's location hint, or without one the region of the creating client, `creator`. If the
+    region is not among the regions that have nodes, `with_nodes`, the nearest of those is chosen.
 
-    The result is a preference, and None means any region. Raises `InvalidName` if the hint is not a known region.
+    Raises `InvalidName` if the hint is not a known region.
     """
     if hint is not None and hint not in with_nodes and regions.coordinates(hint) is None:
         known = ", ".join(sorted({*BUILT_IN_REGIONS, *regions.own, *with_nodes}))
@@ -65,11 +66,15 @@ def choose_followers(
     count: int = FOLLOWERS,
     beside: Sequence[FollowerLocation] = (),
 ) -> tuple[str, ...]:
-    """Choose up to `count` followers for a database, spread over nodes first, then zones, then regions.
+    """Choose up to `count` follower actors to store a database's log, and return their names.
 
-    Followers on spot, GPU, excluded or draining nodes are chosen only if there are too few others. Ties go to the
-    region nearest to `near`, and then to a hash of the database id and the follower's name, which spreads databases
-    over followers. The result does not depend on the order of `sites`. `beside` holds the existing members.
+    `sites` has the candidates, in any order. `beside` has the followers that the database keeps.
+    The criteria, most important first, are:
+
+    1. Avoid spot, GPU, excluded and draining nodes.
+    2. Spread the database's followers over nodes, then zones, then regions.
+    3. Prefer the region that is nearest to the region `near`.
+    4. Order by a hash of the database id and the follower's name, to spread databases over followers.
     """
     left, chosen = list(sites), list(beside)
     while left and len(chosen) < count + len(beside):
@@ -113,15 +118,16 @@ def followers_sharing_nodes(
 def assign_follower_actors_to_nodes(
     nodes: Sequence[Node], homes: Mapping[int, str], first_new: int, least: int = FOLLOWERS
 ) -> tuple[FollowerLocation, ...]:
-    """Return where the follower actors run: existing ones on their nodes, and a new one on each node without any.
+    """Return the locations of the system's follower actors, which all databases share.
 
-    At most `FOLLOWER_NODES` nodes get a follower. If there are fewer nodes than `least`, the additional followers share
-    the most suitable nodes, and the head comes last.
+    Existing followers stay on their nodes. Each other node gets a new follower, until there are
+    `FOLLOWER_NODES` followers. If that gives fewer than `least`, the most suitable nodes get several,
+    workers before Ray's head node.
 
     Args:
         nodes: The nodes that may run followers.
-        homes: The node of each follower that already has a directory, by follower number. It is one of `nodes`.
-        first_new: The number of the first new follower.
+        homes: The node id of each existing follower, by follower number. Each is one of `nodes`.
+        first_new: The number in the name of the first new follower, as in `follower:5`.
         least: The minimum number of followers.
     """
     if not nodes:
@@ -143,10 +149,12 @@ def tolerated_failure_domain_losses(
     domain: Callable[[FollowerLocation], tuple[str, ...]] = node_failure_domain,
     members: int | None = None,
 ) -> int:
-    """Return how many nodes, zones or regions, as selected by `domain`, a database can lose and still have a quorum.
+    """Return how many nodes, zones or regions a database can lose in the worst case and keep its quorum.
 
-    This assumes the worst case, in which the domains with the most followers are lost first. `members` is the size of
-    the membership, if `sites` holds only the members that are left.
+    Args:
+        sites: The locations of the database's surviving followers.
+        domain: Returns a follower's node, zone or region, and so selects what is counted.
+        members: The number of the database's followers including lost ones, or None if none is lost.
     """
     needed, left = majority(len(sites) if members is None else members), len(sites)
     for lost, (_, held) in enumerate(Counter(map(domain, sites)).most_common()):

@@ -33,19 +33,26 @@ class HostLoad(msgspec.Struct, frozen=True):
 
 
 def effective_placement_mode(placement: str, config: Config) -> PlacementMode:
-    """Return the placement mode that applies to a database: its own setting, or the system's if its own is `auto`."""
+    """Return the mode that decides whether a database gets its own Ray actors or shares host actors.
+
+    It is the database's own setting, `placement`. If that is `auto`, the system's setting applies.
+    """
     return PlacementMode(config.placement if placement == PlacementMode.AUTO else placement)
 
 
 def max_dedicated_databases(config: Config, nodes: int) -> int:
-    """Return how many databases automatic placement may run in their own Ray actors, instead of in shared hosts."""
+    """Return how many databases raylite may automatically give their own Ray actors, on this many nodes.
+
+    The other databases share host actors.
+    """
     return config.dedicated_per_node * max(1, nodes)
 
 
 def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
-    """Return the name of the host actor that runs the fewest primaries and replicas, or "" if all are full.
+    """Return the name of the host actor that should run a primary or replica, or "" if all are full.
 
-    Full host actors are skipped. One on `node`, which has the database's files, is preferred.
+    Of those with room, the ones on `node`, which has the database's files, come first. Ties go to the one
+    that runs the fewest primaries and replicas.
     """
     with_free_slot = [host for host in hosts if host.guest_count < host.max_guests]
     best = min(
@@ -59,8 +66,8 @@ def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
 def choose_host_for_waking_database(hosts: Sequence[HostLoad], node: str) -> str:
     """Return the name of the host actor for a database that wakes from hibernation, or "" if all are full.
 
-    The choice is that of `choose_host`, except that host actors with much more load than the least loaded
-    one are skipped, even on the preferred `node`. Those on a new node therefore get databases too.
+    A host actor on `node`, which has the database's files, is preferred unless it runs many more primaries
+    and replicas than the least loaded one. That exception lets a newly added node get databases too.
     """
     with_free_slot = [host for host in hosts if host.guest_count < host.max_guests]
     fewest = min((host.guest_count for host in with_free_slot), default=0)

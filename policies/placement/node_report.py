@@ -61,14 +61,14 @@ def describe_nodes(
     *,
     can_grow: bool = True,
 ) -> NodeReport:
-    """Return a report of the Ray nodes that raylite uses, with the reason for each node, warnings and hints.
+    """Return a report of the Ray nodes that raylite uses, with the reason for each, warnings and advice.
 
     Args:
         nodes: All live nodes.
         storage: The ids of the nodes that have, or had, a follower.
         actors: The names of the running actors, by node id.
-        goal: See `StorageNodeGoal`.
-        can_grow: False with virtual regions, which keep a system on one node.
+        goal: The number and kind of nodes that should run a follower.
+        can_grow: Whether to give advice on using other nodes. False if one node simulates all regions.
     """
     held = [node for node in nodes if actors.get(node.id) or (node.id in storage and not node.draining)]
     usable = {node.id for node in nodes_eligible_for_followers(nodes, labelled=goal.labelled)}

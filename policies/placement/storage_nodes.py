@@ -21,12 +21,14 @@ _MAX_SPARE_FOLLOWER_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
 
 
 class ExtraFollowerNodeRequest(msgspec.Struct, frozen=True):
-    """A request to start followers on more Ray nodes than the system's `StorageNodeGoal` asks for.
+    """A request to start follower actors on more Ray nodes than the system's `StorageNodeGoal` asks for.
 
     Attributes:
-        wants_all_useful_nodes: The operator has asked for all the nodes that fault tolerance and the regions can use.
-        wanted_node_count: The number of nodes to hold, because a follower needs a replacement.
-        wanted_regions: Regions that a database has named.
+        wants_all_useful_nodes: Whether to add nodes until each of a database's followers can have its own
+            node and each region has a follower, as `raylite rebalance` does.
+        wanted_node_count: The total number of nodes that should run a follower, so that a failed follower
+            can be replaced.
+        wanted_regions: The regions that should get a follower, because a database asks to run there.
     """
 
     wants_all_useful_nodes: bool = False
@@ -61,8 +63,9 @@ DEFAULT_JOURNAL_SCAN_SCOPE: Final = JournalScanScope()
 def nodes_eligible_for_followers(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]:
     """Return the live Ray nodes on which raylite may start followers.
 
-    If any node has the storage label `true`, or `labelled` is set, these are the labelled nodes. Otherwise they are the
-    nodes of the best kind that the cluster has: ordinary, GPU or spot. Excluded and draining nodes are never usable.
+    Draining nodes and those labelled `raylite.io/storage=false` never qualify. If any node has that label
+    set to `true`, or the argument `labelled` is true, only nodes labelled `true` qualify. Otherwise the
+    result is the ordinary nodes, or failing that the GPU nodes, or failing that the spot nodes.
     """
     allowed = [node for node in nodes if node.suitability < NodeSuitability.EXCLUDED]
     if labelled or any(node.storage_label for node in nodes):
@@ -133,9 +136,12 @@ def nodes_for_non_follower_actors(
 ) -> list[Node]:
     """Return the nodes on which actors other than followers may start.
 
-    These are each region's most suitable nodes among those that run a follower (`held`). If none of those
-    is usable, the result is the node that would get the next follower. The last resort is the nodes in
-    `held` that are excluded or draining.
+    `held` has the ids of the nodes that run a follower. Those are preferred, because any actor keeps Ray's
+    autoscaler from removing its node. The result is the first of these that is not empty:
+
+    1. Each region's most suitable nodes in `held` that are neither draining nor excluded by a label.
+    2. The node that would get the next follower.
+    3. The excluded nodes in `held`, or else the draining ones.
     """
     kept = _usable_follower_nodes(nodes, held)
     regions = dict.fromkeys(node.region for node in kept)

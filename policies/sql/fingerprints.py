@@ -22,9 +22,10 @@ def without_literals(sql: str) -> str:
 
 
 def fingerprint(sql: str) -> str:
-    """Replace the literals of a short statement that reads or changes rows with `?`. Return other SQL unchanged.
+    """Return the SQL with `?` for each literal, as a key under which similar statements are grouped.
 
-    In other statements, such as a PRAGMA, a literal can decide what the statement does.
+    Only SELECT and DML statements of up to `MAX_SQL_CHARACTERS_IN_STATS` characters are changed. In other
+    kinds of statement, such as a PRAGMA, a literal can decide what the statement does.
     """
     return sql if len(sql) > limits.MAX_SQL_CHARACTERS_IN_STATS else _cached_fingerprint(sql)
 

@@ -53,7 +53,10 @@ class FastStatementCache:
         self._treats_count_queries_as_slow = exclude_counts
 
     def is_fast(self, statements: Sequence[Statement]) -> bool:
-        """Return whether every statement is known to be fast."""
+        """Return whether each statement took less than `FAST_READ_THRESHOLD_MS` when it last ran.
+
+        A new statement is judged by one that differs only in its literals, and otherwise counts as slow.
+        """
         for statement in statements:
             fast = self._is_fast_by_sql.get(statement.sql)
             if not (self._is_fast_by_sql.get(fingerprint(statement.sql)) if fast is None else fast):
@@ -61,7 +64,10 @@ class FastStatementCache:
         return True
 
     def record_durations(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
-        """Record how long each statement took. A statement without a result is ignored."""
+        """Remember each statement as fast or slow, from the duration in its entry of `results`.
+
+        Statements beyond the end of `results` are ignored.
+        """
         for statement, rows in zip(statements, results, strict=False):
             sql = statement.sql
             fast = rows.meta.duration_ms < limits.FAST_READ_THRESHOLD_MS

@@ -81,12 +81,13 @@ def statements(sql: str) -> Iterator[str]:
 def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
     """Yield the statements of a UTF-8 file, including empty ones and any text after the last semicolon.
 
-    The sqlite3 shell dumps text that is not valid UTF-8 unchanged, so in its dumps such strings keep their bytes. In
-    any other file they indicate another encoding.
+    In a dump from the sqlite3 shell, a string that is not valid UTF-8 becomes a cast of its bytes, because
+    that shell writes such text unchanged. In any other file it indicates another encoding, and is an
+    error. `name` names the file in error messages.
 
     Raises:
         LimitExceeded: A statement is too long.
-        StatementError: The file has a NUL character or invalid UTF-8, or it has an export without its end mark.
+        StatementError: The file has a NUL character or invalid UTF-8, or is a truncated raylite export.
         OSError: The file cannot be read.
     """
     line, end, head, in_export = 1, 0, "", False
@@ -194,7 +195,10 @@ def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
 
 
 def _open_quote_or_comment_delimiter(unclosed: str) -> str:
-    """Return just the characters of an unclosed quote or comment that are needed to find its end in the next block."""
+    """Return the opening delimiter of an unclosed quote or comment, to put before the file's next block.
+
+    A comment also keeps its last character, because its end, such as `*/`, can span two blocks.
+    """
     if not unclosed.startswith(("--", "/*")):
         return unclosed[:1]
     return unclosed[:2] + unclosed[2:][-1:]

@@ -43,20 +43,20 @@ class Token(NamedTuple):
 
 # Every character outside ASCII can be part of a name. The classes are negated because that compiles much faster.
 _IDENTIFIER_FIRST_CHAR_PATTERN: Final = r"[^\x00-\x40\x5b-\x5e\x60\x7b-\x7f]"
-_IDENTIFIER_CHAR_PATTERN: Final = r"[^\x00-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
+_NAME_CHAR_PATTERN: Final = r"[^\x00-\x23\x25-\x2f\x3a-\x40\x5b-\x5e\x60\x7b-\x7f]"
 _WHITESPACE_PATTERN: Final = r"[ \t\n\f\r\ufeff][ \t\n\v\f\r]*+"
 _COMMENT_PATTERN: Final = r"--[^\n]*+|/\*(?s:.*?)(?:\*/|\Z)"
 _STRING_PATTERN: Final = r"'[^']*+(?>(?:''[^']*+)*)'?"
 _QUOTED_NAME_PATTERN: Final = r'"[^"]*+(?>(?:""[^"]*+)*)"?|`[^`]*+(?>(?:``[^`]*+)*)`?|\[[^\]]*+\]?'
-_WORD_PATTERN: Final = rf"{_IDENTIFIER_FIRST_CHAR_PATTERN}{_IDENTIFIER_CHAR_PATTERN}*+"
+_WORD_PATTERN: Final = rf"{_IDENTIFIER_FIRST_CHAR_PATTERN}{_NAME_CHAR_PATTERN}*+"
 _TOKEN_PATTERNS: Final = {
     TokenKind.COMMENT: _COMMENT_PATTERN,
     TokenKind.STRING: _STRING_PATTERN,
     TokenKind.BLOB: r"[xX]'[^']*+'?",
     TokenKind.QUOTED_NAME: _QUOTED_NAME_PATTERN,
-    TokenKind.NUMBER: rf"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-][0-9])?{_IDENTIFIER_CHAR_PATTERN}*+",
+    TokenKind.NUMBER: rf"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-][0-9])?{_NAME_CHAR_PATTERN}*+",
     # SQLite accepts Tcl's variable syntax, as in $a::b(c).
-    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_IDENTIFIER_CHAR_PATTERN}(?>(?:{_IDENTIFIER_CHAR_PATTERN}|::)*)(?:\([^ \t-\r)]*+\)?)?",
+    TokenKind.PARAMETER: rf"\?[0-9]*+|[:@$#]{_NAME_CHAR_PATTERN}(?>(?:{_NAME_CHAR_PATTERN}|::)*)(?:\([^ \t-\r)]*+\)?)?",
     TokenKind.WORD: _WORD_PATTERN,
     TokenKind.SYMBOL: r"(?s:.)",
 }

@@ -77,7 +77,11 @@ def params_fit_statement_cache(params: Sequence[Value]) -> bool:
 
 
 def _check_parameter_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
-    """Validate the parameter rows of `run_many`: all at once, and then one by one only if some value is unusual."""
+    """Raise `Invalid` if the parameter rows of `run_many` are missing, exceed a limit or have a bad value.
+
+    Numbers, NULLs and ASCII text are checked in bulk for speed. If that check fails, or there are other
+    values, each row is checked separately.
+    """
     if not rows:
         raise ParameterError("run_many() needs at least one row of parameters")
     if len(rows) > limits.MANY_ROWS:

@@ -23,20 +23,23 @@ DatabaseProgressCallback = Callable[[int, int], None]
 def replace_follower(
     follower: str, other: str = "", progress: DatabaseProgressCallback | None = None
 ) -> dict[str, str]:
-    """Replace a follower in every database, one database at a time. Return the new member by database name.
+    """Replace a follower actor in each database whose log it stores, one database at a time.
 
-    The result omits the databases of which the follower was no member. Writes continue meanwhile, and a new member that
-    lacks much of a log takes long to catch up. A hibernating database that has the follower is woken. After an error
-    the finished replacements remain, and the call can be repeated.
+    Writes continue meanwhile, and a new follower that lacks much of a log takes long to catch up. A
+    hibernating database that has the follower is woken. If a replacement fails, the other databases are
+    still tried before the error is raised. The finished replacements remain, and the call can be repeated.
 
     Args:
-        follower: The follower to replace.
-        other: Its replacement, or "" to let the placement policy choose.
-        progress: Called after each database.
+        follower: The name of the follower to replace.
+        other: The name of its replacement, or "" to let the placement policy choose.
+        progress: Called after each database, with the number of finished databases and the total.
+
+    Returns:
+        The name of the new follower, by the name of each database that had the old one.
 
     Raises:
         InvalidName: The system has no such follower.
-        NotAllowed: `other` is a member already. Like the next error, this is raised after all databases were tried.
+        NotAllowed: `other` is already a follower of one of the databases.
         Unreachable: No follower can serve as the replacement, or a primary did not respond.
     """
     for name in (follower, other or follower):
@@ -46,9 +49,10 @@ def replace_follower(
 
 
 def rebalance(progress: DatabaseProgressCallback | None = None) -> dict[str, str]:
-    """Add followers on all usable nodes, and spread each database's followers over the nodes, one move at a time.
+    """Start follower actors on more nodes, then spread each database's followers over the nodes.
 
-    Return the new members by database name. Raises as `replace_follower` does.
+    Followers are replaced one at a time. Return the comma-separated names of the new followers, by
+    database name. Raises the same errors as `replace_follower`.
     """
     for follower in background.run(
         process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).expand_followers_to_more_nodes(),
@@ -92,14 +96,15 @@ def _replace_follower_in_databases(
 
 
 def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
-    """Rebuild a database that has lost its quorum of followers, and return the bookmark that it reaches.
+    """Rebuild a database that has lost its quorum of followers, and return the point it was recovered to.
 
-    The database then has everything in cold storage and in the longest remaining log. Any other acknowledged write is
-    lost. Other databases are not affected. After the errors below, nothing has changed.
+    The rebuilt database has the writes that cold storage or the longest surviving follower log holds. Any
+    other acknowledged write is lost. Other databases are not affected. After the errors below, nothing
+    has changed.
 
     Args:
         name: The database's name.
-        gone: The followers that are permanently lost.
+        gone: The names of the followers that are permanently lost.
 
     Raises:
         DatabaseNotFound: The database does not exist.
@@ -115,7 +120,11 @@ def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
 
 
 async def _databases_of_follower(follower: str) -> list[str]:
-    """Return the names of all databases of which the follower may be a member, the catalogue first."""
+    """Return the names of the databases whose logs this follower actor may store.
+
+    The first is the catalogue, which is raylite's own database of all databases. Awake databases are
+    included without a check of their membership. Raises `InvalidName` if there is no such follower.
+    """
     overview = await process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
     # The overview omits a replaced follower whose node is gone.
     if follower not in overview.actors and follower not in await backends.ray_backend().follower_names():

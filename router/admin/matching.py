@@ -64,9 +64,10 @@ async def map_databases_concurrently(
     work: Callable[[DatabaseEntry], Coroutine[object, object, _ResultT]],
     concurrency: int,
 ) -> AsyncGenerator[_ResultT]:
-    """Yield the result of `work` for each database, in the order of completion.
+    """Run `work` on the databases concurrently, and yield the results in the order of completion.
 
-    At most `concurrency` databases are in progress or waiting for the consumer. Closing the generator cancels them.
+    At most `concurrency` calls are running or have a result that the caller has not taken yet. Closing
+    the generator cancels the running calls.
     """
     running: list[asyncio.Task[_ResultT]] = []
 

@@ -196,7 +196,10 @@ async def _load_demo_data(database: AsyncDatabase, file: Path | None) -> int:
 
 
 async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
-    """Wait for the replicas, which start slowly on a busy machine. The later checks report any that are missing."""
+    """Wait until each region has a running replica, which takes long on a busy machine.
+
+    A timeout raises no error, because the demo's final checks report missing replicas.
+    """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(REPLICA_START_TIMEOUT_SECONDS):
             while True:

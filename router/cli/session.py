@@ -118,10 +118,10 @@ class CliSession:
         return background.run(self._fetch_system_status())
 
     def status_with_busiest_databases(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
-        """Return the system's status, with a sample of the primaries and replicas that run in host actors.
+        """Return the system's status, including that of the busiest databases in shared host actors.
 
-        From each host actor, the sample has the busiest ones whose database matches `pattern`, and those of
-        the databases in `names`.
+        A host actor runs the primaries and replicas of many databases. It reports only its busiest ones whose
+        database name matches the GLOB `pattern`, and those of the databases in `names`.
         """
         return background.run(self._fetch_status_with_busiest_databases(pattern, tuple(names)))
 
@@ -145,7 +145,10 @@ class CliSession:
     def list_databases(
         self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False
     ) -> DatabasePage:
-        """Return the databases whose names match a GLOB pattern, at most `limit` if it is set. See `Registry.page`."""
+        """Return the databases whose names match a GLOB pattern and sort after `after`, in name order.
+
+        At most `limit` are returned, unless it is None. With `awake`, hibernating databases are left out.
+        """
         work = fetch_database_page(ray_calls.call, pattern, after=after, limit=limit, awake=awake)
         return background.run(work)
 
@@ -166,7 +169,10 @@ class CliSession:
         return api.connect(name).info()
 
     def replicas_not_yet_started(self, info: DatabaseInfo) -> tuple[str, ...]:
-        """Return the dedicated replicas of a database whose process has not started."""
+        """Return the actor names of a database's replicas whose Ray actor has no process yet.
+
+        The result is empty if the database runs in shared host actors instead of in actors of its own.
+        """
         missing = set(expected_running_actor_names(info)) - {one.actor for one in info.actors}
         return (
             _replicas_not_yet_started(missing, nodes.actor_locations())
@@ -214,17 +220,27 @@ class CliSession:
             return database.verify()
 
     def replace_follower(self, follower: str, other: str) -> dict[str, str]:
-        """Replace a follower in all databases. Return the replacement, by database."""
+        """Replace a follower actor in every database whose log it stores.
+
+        `other` names the replacement, or is "" to let raylite choose. Return the new follower's name by
+        database name.
+        """
         with step_spinner(f"Replacing {follower}") as step:
             return replace_follower(follower, other, lambda done, of: step(f"{done} of {of} databases"))
 
     def rebalance_followers(self) -> dict[str, str]:
-        """Replace a database's followers where several share a node. Return the new followers, by database."""
+        """In every database, replace followers that share a node with followers on less used nodes.
+
+        Return the comma-separated names of the new followers, by database name.
+        """
         with step_spinner("Moving followers") as step:
             return rebalance(lambda done, of: step(f"{done} of {of} moves"))
 
     def recover_database(self, name: str, gone: Sequence[str]) -> RebuiltDatabase:
-        """Rebuild a database that has lost its quorum."""
+        """Rebuild a database that has lost its quorum, from cold storage and the longest surviving log.
+
+        `gone` names the followers that are permanently lost. Return the point that the recovery reached.
+        """
         with step_spinner(f"Recovering {name}"):
             return recover(name, gone)
 

@@ -29,7 +29,11 @@ _CLOSED_PIPE_CHECK_INTERVAL_SECONDS: Final = 1.0
 def print_changes(
     database: Database, tables: Sequence[str], after: str | None, *, follow: bool, as_json: bool
 ) -> None:
-    """Print changes until the feed ends, the user interrupts, or the reader of the pipe has gone."""
+    """Print the row and schema changes in a database's change feed, from the cursor `after` on.
+
+    With `follow`, wait for new changes at the end of the feed. Ctrl-C or a closed output pipe also ends
+    the call.
+    """
     file, chosen = console.file, TableFilter(tables)
     line = _format_change_as_json if as_json or not file.isatty() else _format_change_as_text
     session, printed = database.with_session("first-primary"), after or ""

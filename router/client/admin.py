@@ -52,7 +52,7 @@ class DatabaseAdmin:
         self._config = router.config
 
     async def describe(self) -> DatabaseInfo:
-        """Return the database's placement and the status of its actors."""
+        """Return where the database's primary and replicas run, and the status of each that responds."""
         peers = (await self._router.runtime()).peers
         entry = await peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).lookup(self._name)
         if entry.database_id != self._database_id:
@@ -94,9 +94,10 @@ class DatabaseAdmin:
         return await self._call_primary(restore, seconds)
 
     async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
-        """Create the database `name` as a copy of this database at `bookmark`.
+        """Create the database `name` as a copy of this database at `bookmark`, and return a handle for it.
 
-        The name is registered last. A copy whose name is never registered is removed later.
+        The primary makes the copy first, and the registry then records its name. A copy whose name is
+        never recorded is removed later.
         """
         checked_database_name(name)
         registry = await self._registry_stub()
@@ -119,7 +120,7 @@ class DatabaseAdmin:
         return await self._call_primary(lambda primary: primary.time_travel_span(self._database_id))
 
     async def _locate_primary(self) -> ActorPlacement:
-        """Return where the primary runs, and wait while the database wakes."""
+        """Return the primary's actor and region. If the database is hibernating, wait while it starts."""
         routing, until = (
             (await self._router.runtime()).routing_watcher,
             boottime() + limits.ACTOR_START_TIMEOUT_SECONDS,

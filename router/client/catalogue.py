@@ -62,7 +62,10 @@ async def _matching_database_names(pattern: str) -> list[str]:
 
 
 async def fetch_database_list_page(pattern: str, after: str, limit: int, offset: int = 0) -> DatabasePage:
-    """Return a page of the databases that match a GLOB pattern. See `Registry.page`."""
+    """Fetch from the registry up to `limit` databases whose names match a GLOB pattern.
+
+    Only names that sort after `after` count, and the first `offset` of those are skipped.
+    """
     await system_settings_async()
     return await call_registry_with_retries(lambda registry: registry.page(pattern, after, limit, offset))
 
@@ -152,7 +155,10 @@ def check_is_string(value: object, what: str) -> None:
 
 
 async def call_registry_with_retries(ask: Callable[[RegistryMethods], Awaitable[ResultT]]) -> ResultT:
-    """Make an idempotent call to the registry. Retry while the registry or its followers restart."""
+    """Call the registry actor through `ask`, which must be idempotent, and return the result.
+
+    Retry for a limited time while the registry is unreachable or has no quorum.
+    """
     config = process.settings.config if process.settings else DEFAULT_CONFIG
     quorum_seconds = min(config.query_seconds, limits.ACTOR_START_TIMEOUT_SECONDS)
     began = time.monotonic()

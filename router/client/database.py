@@ -333,7 +333,10 @@ async def run_sql_file(
     progress: ProgressCallback | None = None,
     timeout: float | None = None,
 ) -> tuple[TimedResponse, ImportCommitted]:
-    """Run a SQL file as `import_file` does. Return its results and its totals. Not part of the public API."""
+    """Run a SQL file as `AsyncDatabase.import_file` does. Not part of the public API.
+
+    Return the statements' results as a query response, and the primary's report on the committed import.
+    """
     clock = asyncio.get_running_loop().time
     began = clock()
     found = await database._create_file_importer(progress, timeout).run_with_statement_results(path)
@@ -399,7 +402,7 @@ class AdminOperations(Protocol):
     """The administrative operations on one database."""
 
     async def describe(self) -> DatabaseInfo:
-        """Return the database's placement and the status of its actors."""
+        """Return where the database's primary and replicas run, and the status of each that responds."""
         ...
 
     async def set_placement(self, mode: PlacementMode) -> None:

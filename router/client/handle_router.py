@@ -27,11 +27,13 @@ from raylite.router.transport.caller import USED_AFTER_FORK_ERROR_ARGS, ClientTr
 
 
 class SystemReference(msgspec.Struct, frozen=True):
-    """The description of a raylite system in a pickled handle. It holds no secret: the receiver needs its own access.
+    """Identifies the raylite system that a pickled database handle belongs to.
+
+    It holds no credentials, so the process that unpickles the handle needs its own access to the system.
 
     Attributes:
         system_id: The system's id.
-        data_dir: The data directory, or "" for a local system, which other processes cannot join.
+        data_dir: The data directory, or "" for an in-process system, which other processes cannot join.
         config: The system's timeouts and limits.
         default_region: The region of a client whose node has no region label.
     """
@@ -155,7 +157,7 @@ class _DetachedTransport:
         """Return None, because a detached router has no cached route."""
 
     def replica_file(self, route: Route) -> None:
-        """Return None, because a detached router has no replica file open."""
+        """Return None, because a router without connections has no replica's SQLite file to read directly."""
 
     def send_if_connected(self, actor: str, query: Query) -> None:
         """Return None, because a detached router has no open connection."""
@@ -167,7 +169,7 @@ class _DetachedTransport:
         """Ignore the request to cancel a query, because there is no connection. The query stops at its timeout."""
 
     def on_database_reachable_again(self, name: str) -> None:
-        """Ignore that the database has responded, because a router without connections does not count route lookups."""
+        """Ignore the notice that a database responded. A router without connections has no state to update."""
 
     def request_on_demand_replica(self, name: str, route: Route) -> None:
         """Ignore the request to start an on-demand replica. The next read in a session repeats the request."""

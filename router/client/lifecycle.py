@@ -146,7 +146,10 @@ def _connect(options: InitOptions, address: str | None) -> None:
 
 
 def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> RayBackend:
-    """Make Ray this process's backend, and record the options for a later reconnection."""
+    """Connect this process to a Ray cluster, and return the connection.
+
+    `options` are saved, so that the process can reconnect after `ray.shutdown()`.
+    """
     if process.pid_that_connected_to_ray not in (
         0,
         os.getpid(),
@@ -177,7 +180,10 @@ def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: st
 
 
 def join_running_system(data_dir: str | os.PathLike[str] | None = None) -> None:
-    """Join the system that runs for this data directory or at `RAY_ADDRESS`. Raise `Unreachable` if none is running."""
+    """Connect this process to the raylite system that runs for this data directory or at `RAY_ADDRESS`.
+
+    Never start a system: raise `Unreachable` if none is running.
+    """
     _join_system_by_data_dir(data_directory(data_dir), use_current=False)
 
 

@@ -39,7 +39,8 @@ class ProcessConnection:
 
     Attributes:
         pid_that_joined_system: The id of the process that connected, or 0 after `shutdown`.
-        pid_that_connected_to_ray: The id of the process that has connected to Ray, even if it has disconnected since, or 0.
+        pid_that_connected_to_ray: The id of the process that has connected to Ray, even if it has disconnected since,
+            or 0.
         init_options: The arguments of the `init` call that connected.
         was_ended_by_ray_shutdown: Whether `ray.shutdown()` ended an earlier connection, and `shutdown` was not called
             since.
@@ -76,9 +77,9 @@ class ProcessConnection:
 
     @property
     def peers(self) -> PeerActorClient:
-        """The interface for calling the system's actors.
+        """The client through which this process calls raylite's actors, such as the registry.
 
-        Until the process has joined a system, the calls go through Ray.
+        If the process has not connected to a raylite system, this is the client for a Ray cluster.
         """
         return (self.backend or backends.ray_backend()).peers
 

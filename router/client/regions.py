@@ -15,7 +15,10 @@ def node_region(default: str) -> str:
 
 
 def default_region(settings: Settings) -> str:
-    """Return the region of a client whose node has no region label: the first simulated region, if there is one."""
+    """Return the region to assume for a client whose Ray node has no region label.
+
+    That is the first of the regions that the system simulates, or `REGION_OF_UNLABELLED_NODES` if it simulates none.
+    """
     return next(iter(settings.virtual), REGION_OF_UNLABELLED_NODES)
 
 

@@ -99,5 +99,5 @@ class Runtime:
 
 
 def client_region(settings: Settings) -> str:
-    """Return this process's region: its node's label, or else the first simulated region."""
+    """Return the region label of this process's Ray node, or the system's default region if it has none."""
     return node_region(default_region(settings))

@@ -46,7 +46,10 @@ class AsyncDatabaseOrSession(AsyncQueries):
         return AsyncChanges(self._asker, after, follow=follow, idle_timeout=idle_timeout, timeout=timeout)
 
     async def snapshot(self, *tables: str, timeout: float | None = None) -> AsyncSnapshot:
-        """Read the feed's tables, together with the cursor of that state. See `Database.snapshot`."""
+        """Read a snapshot of the change feed's tables. See `Database.snapshot`.
+
+        The snapshot's `cursor` is the position in the feed at which later changes start.
+        """
         return await take_snapshot(self._asker, validate_table_names(tables), timeout)
 
     async def change_feed(self, *, timeout: float | None = None) -> FeedInfo:

@@ -57,10 +57,11 @@ def split_executemany_rows(
 def prefetch_executemany_chunks(
     statements: Iterator[Statement], *, to_end: bool
 ) -> Generator[tuple[Iterator[Statement], bool]]:
-    """Prefetch `executemany` chunks. Yield an iterator over all chunks, and whether there is more than one.
+    """Read ahead in `executemany` chunks. Yield an iterator over all chunks, and whether there are several.
 
-    With `to_end`, all chunks are produced first and kept in a temporary file. A slow iterator then does not run
-    inside the transaction that the chunks need, where it would block other writers and reach the time limit.
+    Two chunks are read ahead. With `to_end`, the rest are read too, into a temporary file. The caller's
+    iterator, which may be slow, then finishes before the transaction begins. Inside the transaction, it
+    would block other writers and could exceed the time limit.
     """
     head = [*islice(statements, 2)]
     if len(head) < 2 or not to_end:

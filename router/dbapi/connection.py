@@ -784,10 +784,11 @@ class Connection:
     def _end_transaction(self, end: Callable[[Transaction], object], since: object = None) -> None:
         """Commit or roll back the open transaction by calling `end` on it.
 
-        If `since` is the token of a request, skip the rollback if another thread has sent a later request.
+        `since` applies only to a rollback. It is the value of `_latest_request_in_transaction` that the
+        caller set. If another thread has sent a request since then, the rollback is skipped.
 
-        A failed commit also ends the transaction. If it fails with `IntegrityError`, statements are rejected
-        until the program rolls back, because in `sqlite3` the transaction would still be open.
+        A failed commit also ends the transaction. If it fails with `IntegrityError`, statements are
+        rejected until the program rolls back, because in `sqlite3` the transaction would still be open.
         """
         if end is not Transaction.rollback:
             with self._commit_lock:
@@ -830,9 +831,10 @@ class Connection:
 
     @contextmanager
     def _updating_shared_bookmark(self) -> Generator[None]:
-        """Translate errors in the `with` block to DB-API errors, and update the `Seen` object that connections share.
+        """After the `with` block, advance the bookmark that this connection shares with other connections.
 
-        `Seen` receives the connection's bookmark, and counts each write that raised `OutcomeUnknown`.
+        Their later queries then see at least what this connection has seen. If the block raises
+        `OutcomeUnknown`, their next queries go to the primary. raylite errors become DB-API errors.
         """
         try:
             with errors.translating_errors():

@@ -38,10 +38,13 @@ _EMPTY_STATEMENT_META: Final = StatementMeta(0.0, 0, 0, False, 0, 0, 0)
 
 
 class PragmaSettings:
-    """The PRAGMA settings of one connection.
+    """The PRAGMA settings of one DB-API connection.
+
+    The client keeps them, because the server's SQLite connections are shared between clients.
 
     Attributes:
-        changed_pragma_sql_by_name: The PRAGMAs that start each transaction, by name. `foreign_keys` comes first.
+        changed_pragma_sql_by_name: The statements that set the PRAGMAs with non-default values. They
+            run at the start of each transaction, with `foreign_keys` first.
         is_like_case_sensitive: Whether `case_sensitive_like` is on.
     """
 
@@ -77,7 +80,10 @@ class PragmaSettings:
         )
 
     def check_allowed_in_batch(self, sql: str) -> None:
-        """Raise `NotSupportedError` if the statement would have to turn foreign keys off inside a batch."""
+        """Raise `NotSupportedError` for `PRAGMA foreign_keys=OFF`, unless foreign keys are already off.
+
+        A batch runs in a transaction, where SQLite would silently ignore that PRAGMA.
+        """
         name, value = parse_if_pragma(sql) or ("", None)
         if (
             name == FOREIGN_KEYS_PRAGMA

@@ -36,11 +36,10 @@ class QueryExecutor(Protocol):
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> TimedResponse | None:
-        """Try to run a read-only query on the calling thread.
+        """Try to run a read-only query on the calling thread, without the event loop.
 
-        Return None if it must be sent from the event loop instead.
-
-        `seconds` is 0 if the thread must not block.
+        Return the response, or None if the caller must use `run_query` instead. `seconds` is the timeout,
+        or 0 if the thread must not wait for a server.
         """
         ...
 
@@ -53,8 +52,8 @@ class QueryExecutor(Protocol):
     ) -> TimedResponse:
         """Run a query and return its response, or raise its error.
 
-        `seconds` is the timeout, or None for the default. `permit` lets another thread prevent the query from
-        being sent as a write.
+        `seconds` is the timeout, or None for the default. A thread that stops waiting for the query can
+        revoke `permit`, so that a write that has not been sent yet is never sent.
         """
         ...
 
@@ -64,7 +63,8 @@ async def run_internal_select(
 ) -> list[tuple[Any, ...]]:
     """Run a SELECT that raylite itself issues, not the application, and return its rows.
 
-    Lowered settings of `result_rows` and `result_bytes` do not apply to it. See `InternalSqlText`.
+    If the user has lowered the limits on result size (`result_rows` and `result_bytes`), the lower
+    limits do not apply to this query. See `InternalSqlText`.
     """
     asked = await asker.run_query(
         Mode.RUN, (build_validated_statement(Mode.RUN, InternalSqlText(sql), params),), seconds
@@ -73,10 +73,10 @@ async def run_internal_select(
 
 
 class PrimaryAsker:
-    """Runs the queries of a handle that has no session, concurrently and in no particular order.
+    """Runs the queries of a database handle outside a session, concurrently and in no particular order.
 
-    Queries run on the primary. If `at` is a bookmark, they read that past state. With `anywhere`, the nearest
-    replica serves the past state.
+    If `at` is a bookmark, the queries read the database as it was at that bookmark. They run on the
+    primary, unless both `at` and `anywhere` are set, in which case the nearest replica serves them.
     """
 
     def __init__(

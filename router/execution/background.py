@@ -116,7 +116,8 @@ def _start_task(work: Coroutine[object, object, ResultT], answer: Future[ResultT
 def _wait_for_result(answer: Future[ResultT], seconds: float) -> ResultT:
     """Wait for a future's result. Raise `OutcomeUnknown` if it does not arrive within `seconds`.
 
-    The wait is split into short ones, because a wait misses an interrupt that another thread received just as it began.
+    The thread wakes periodically to notice Ctrl-C. One long wait would miss a signal that is delivered
+    to another thread just as the wait begins.
     """
     deadline = time.monotonic() + seconds
     while not answer.done():

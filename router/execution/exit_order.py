@@ -29,7 +29,7 @@ def register_exit_handler(handler: Callable[[], object]) -> None:
 def postpone_ray_shutdown() -> None:
     """Make Ray's exit handler run after the handlers that the program registered since `import raylite`.
 
-    Do nothing if Ray was imported earlier.
+    Do nothing if Ray was imported before raylite, because the handlers are then in that order already.
     """
     if not _was_ray_imported_before_raylite:
         shutdown = sys.modules["ray"].shutdown

@@ -62,7 +62,10 @@ def _non_null_types(values: list[Value]) -> set[type]:
 
 
 def _lossless_column_type(values: list[Value]) -> type:
-    """Return the type that holds all non-NULL values exactly: `NoneType` if there is no value, `object` for a mix."""
+    """Return the Python type that can hold all non-NULL values of a column without loss.
+
+    Return `NoneType` if there are no such values, and `object` if no single type can hold them.
+    """
     types = _non_null_types(values)
     if types == {int, float} and all(
         abs(one) <= _MAX_EXACT_FLOAT_INTEGER for one in values if isinstance(one, int)

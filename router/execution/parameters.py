@@ -84,11 +84,10 @@ def _parameter_names(sql: str) -> tuple[str, ...]:
 
 
 def build_executemany_statement(sql: str, rows: Iterable[object]) -> Statement:
-    """Build and validate the statement for an `executemany`, with one row of values for each execution.
+    """Build the statement for an `executemany`, with one row of values for each execution.
 
-    Raise the same errors as the server would.
-
-    The statement has no rows if `rows` is empty. The server rejects such a statement.
+    Invalid SQL text or values raise the same errors as on the server. An empty `rows` raises no error
+    here, but the caller must not send that statement, because the server rejects it.
     """
     text, given = build_validated_statement(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
     for row in rows:

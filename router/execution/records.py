@@ -36,7 +36,10 @@ class Record(tuple[Value, ...]):
 
 @lru_cache(_RECORD_CLASS_CACHE_SIZE)
 def record_class_for_columns(columns: tuple[str, ...]) -> type[Record]:
-    """Return the class for rows with these columns. The class holds the names, so a row is as small as a tuple."""
+    """Return the cached `Record` subclass for result rows with these column names.
+
+    The names are stored once in the class, so that a row takes no more memory than a tuple.
+    """
     positions = {name: position for position, name in enumerate(columns)}
     return type(
         "Record", (Record,), {"__slots__": (), "_fields": columns, "_index_by_column_name": positions}

@@ -246,11 +246,13 @@ def rows_as_lists(rows: Rows, *, column_names: bool) -> list[list[Value]]:
 
 
 def first_row_or_value(rows: Rows, column: str | None) -> Row | Value:
-    """Return the first row, one value from that row, or None if there are no rows.
+    """Return a result's first row, or only one value of that row if a column is given.
+
+    Return None if there are no rows.
 
     Raises:
-        StatementError: The column does not exist.
-        PartlyApplied: The column does not exist, but the statement has written.
+        StatementError: The column does not exist, and the statement wrote nothing.
+        PartlyApplied: The column does not exist, but the statement has already changed the database.
     """
     if column is not None and column not in rows.columns:
         names = ", ".join(map(repr, rows.columns))

@@ -73,10 +73,11 @@ class SessionAsker:
         self._state_lock = threading.Lock()
 
     def __reduce__(self) -> tuple[Callable[..., SessionAsker], tuple[object, ...], dict[str, object]]:
-        """Pickle the session's state, so that a copy in another process sees everything that this session has seen.
+        """Pickle the session, so that a copy in another process sees everything that this session has seen.
 
-        The in-doubt writes travel without their SQL, and the copy resolves them before its first query. They are read
-        before the bookmark, because another thread advances the bookmark before it removes a resolved write.
+        Writes with an unknown outcome are pickled without their SQL. The copy asks the primary for their
+        outcome before its first query. This method reads those writes before it reads the bookmark, so that
+        it misses none: another thread that resolves a write advances the bookmark, and then removes the write.
         """
         doubts = {key: msgspec.structs.replace(one, statements=()) for key, one in self.doubts.copy().items()}
         arguments = (self.router, self.database_id, self.seconds, self.state, self._dialect)
@@ -121,8 +122,8 @@ class SessionAsker:
     ) -> TimedResponse:
         """Run a query after the session's earlier ones. See `QueryExecutor.run_query`.
 
-        A query that is cancelled while it waits for the session lock does not run. After that, the server interrupts
-        the query if it is a long one, and the session's next query waits for the outcome.
+        A query that is cancelled while it waits for its turn never runs. If it is cancelled after it was
+        sent, the server interrupts it if it runs for long, and the session's next query waits for its outcome.
         """
         left = resolve_timeout_seconds(seconds, self.seconds, self.config)
         read = self.try_read_on_calling_thread(mode, statements, 0.0)
@@ -175,7 +176,7 @@ class SessionAsker:
         return reply
 
     def build_read_query(self, statement: Statement, seconds: float) -> Query:
-        """Build a read-only `Query` for this session, but without the session's bookmark.
+        """Build the `Query` for a read, without the session's bookmark, so it may see an older database state.
 
         It has the session's dialect, permissions, and values of `last_insert_rowid()` and `changes()`.
         """
@@ -270,7 +271,10 @@ def new_session_on_same_database(asker: PrimaryAsker, state: SessionState) -> Se
 def last_rowid_and_changes_after_query(
     query: Query, answer: Answer, before: tuple[int, int]
 ) -> tuple[int, int]:
-    """Return the values of `last_insert_rowid()` and `changes()` after a query. See `Query.recalls`."""
+    """Return a session's values of `last_insert_rowid()` and `changes()` after a query has run.
+
+    `answer` is the query's response, and `before` has the two values from before the query.
+    """
     row_id, changes = before
     for statement, rows in zip(query.statements, answer.results, strict=False):
         row_id = rows.meta.last_row_id

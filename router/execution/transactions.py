@@ -34,11 +34,12 @@ _TRANSACTION_ID_BYTES: Final = 16
 class TransactionExecutor:
     """Runs the queries of one interactive transaction on the primary, one at a time and in order.
 
-    The first query begins the transaction. The session sees every state that the transaction sees.
+    The first query begins the transaction. Each response advances the bookmark of `session`, so that
+    the session's later reads are never older than the transaction's.
 
-    `_sent_query_count` counts the queries that were sent. `_abort_error` is set once the transaction can no longer
-    commit. `_lock_holder_and_waiter_count` counts the tasks that hold or await `_lock`. `_has_applied_writes` tells
-    whether COMMIT has applied any write, and is None while that is unknown.
+    Attributes:
+        _abort_error: The error for later queries, once the transaction can no longer commit.
+        _has_applied_writes: Whether COMMIT has applied any write, or None while that is unknown.
     """
 
     _has_applied_writes: bool | None = False
@@ -139,9 +140,10 @@ class TransactionExecutor:
             self.has_ended = True
 
     def raise_if_failed_after_commit(self, raised: BaseException | None) -> None:
-        """Replace an error from a transaction's `with` block if the error wrongly says that no write was applied.
+        """Keep an error that was raised after the commit from suggesting that nothing was written.
 
-        Raise `PartlyApplied` if the transaction has committed writes, and `OutcomeUnknown` if it may have.
+        `raised` is the exception that ends the transaction's `with` block. If its `may_have_applied` is false,
+        raise `PartlyApplied` if the transaction has committed writes, and `OutcomeUnknown` if it may have.
         """
         if (
             self._has_applied_writes is False
@@ -244,10 +246,10 @@ class TransactionExecutor:
 
 
 def find_error_claiming_no_writes(raised: BaseException | None) -> Error | None:
-    """Return the first raylite error whose `may_have_applied` is false in an exception or exception group, or None.
+    """Search an exception or exception group for a raylite error that says that no write took effect.
 
-    Such an error concerns one statement, and must not be mistaken for the outcome of a transaction that has
-    committed.
+    Return the first error whose `may_have_applied` is false, or None. Such an error describes only one
+    statement, so it would mislead the user if the enclosing transaction has committed.
     """
     if isinstance(raised, BaseExceptionGroup):
         return next(

@@ -76,7 +76,7 @@ class _PrintedOutputForwarder(io.RawIOBase):
         return len(data)
 
     def close(self) -> None:
-        """Do nothing, so that the stream stays open for the next function."""
+        """Do nothing, so that a user's function cannot close stdout or stderr for later calls in this process."""
 
 
 def _text_stream_to_primary(send: Callable[[bytes], None]) -> io.TextIOWrapper[Any]:

@@ -71,7 +71,10 @@ class _UnpickledFunction(NamedTuple):
 
 
 class _FunctionPickleError(Exception):
-    """The function cannot be loaded, or its result cannot be pickled. The arguments are a reason and advice."""
+    """A function passed to `Database.call` cannot be unpickled, or its result cannot be pickled.
+
+    The exception's `args` are the reason and advice for the user.
+    """
 
 
 class FunctionRunner:
@@ -198,7 +201,10 @@ class FunctionRunner:
             ) from None
 
     def _load_function(self, invoke: Invoke) -> _UnpickledFunction:
-        """Return the unpickled function. Use the cached copy, unless an earlier call changed what it captures."""
+        """Unpickle the user's function, or return a cached copy.
+
+        The cached copy is not used if an earlier call changed the objects that the function captures.
+        """
         loaded = self._function_cache.get(invoke.function_digest)
         if loaded is not None and are_same_captured_objects(
             loaded.captured_objects, collect_captured_objects(loaded.function)

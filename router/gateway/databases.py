@@ -19,8 +19,8 @@ from raylite.router.query.router import Router
 class GatewayDatabases:
     """Finds and manages databases for the HTTP API, on one event loop and for one client region.
 
-    Implements `DatabaseFinder` and `DatabaseManager`. The route of an awake database is cached, so the registry is
-    not on the path of its queries.
+    Implements `DatabaseFinder` and `DatabaseManager`. The route of a database that is not hibernating
+    is cached, so its queries need no call to the registry actor.
     """
 
     def __init__(self, runtime: Runtime, region: str) -> None:
@@ -31,7 +31,10 @@ class GatewayDatabases:
     # Databases
 
     async def find(self, name: str) -> TargetDatabase:
-        """Return the database with this name or id. Only a database without a cached route needs a lookup."""
+        """Return the router and id of the database with this name or id.
+
+        The registry is asked only if the database's route is not cached.
+        """
         known = self._client_runtime.routing_watcher.cached_route(
             name
         ) or await self._look_up_and_cache_route(name)
@@ -54,10 +57,10 @@ class GatewayDatabases:
         return entry
 
     def _get_router(self, name: str, database_id: str) -> Router:
-        """Return a database's router.
+        """Return the `Router` that sends queries to a database, and create it if necessary.
 
-        The most recently used routers are cached, because a router remembers which statements only read, and
-        which positions it has seen.
+        The most recently used routers are cached, because a router remembers which statements are fast reads,
+        and the newest bookmark that it has seen.
         """
         router = self._routers_by_database_id.pop(database_id, None)
         if router is None or router.name != name:

@@ -72,16 +72,19 @@ async def all_tokens() -> list[Token]:
 
 
 async def revoke(name: str) -> None:
-    """Revoke a token.
+    """Revoke the API token with this name. Raises `NotAllowed` if there is none.
 
-    Every gateway rejects it after its next refresh. Raises `NotAllowed` for an unknown name.
+    Each gateway rejects the token once it has refreshed its cached list of tokens.
     """
     with outcome_unknown_if_unreachable(f"token {name!r}"):
         await ray_calls.peers.registry().revoke_token(name)
 
 
 async def token_database_names_by_id(tokens: Iterable[Token]) -> dict[str, str]:
-    """Return the names of the tokens' databases, by id. A deleted database is left out."""
+    """Return the names, by database id, of the databases to which these API tokens are restricted.
+
+    Deleted databases are left out. The result may also include other databases.
+    """
     ids = sorted({one.database_id for one in tokens if one.database_id})
     if len(ids) > _MAX_DATABASES_TO_LOOK_UP_BY_ID:
         return {one.database_id: one.name for one in await list_databases(ray_calls.call)}

@@ -86,7 +86,7 @@ class Failed(BaseModel):
 def success_response(
     result: object, headers: Mapping[str, str] | None = None, **extra_fields: object
 ) -> Response:
-    """Return a response with status 200 and `result` in the envelope."""
+    """Return a response with status 200 whose JSON body wraps `result` in Cloudflare's API envelope."""
     content: dict[str, object] = {
         "success": True,
         "result": result,
@@ -106,9 +106,9 @@ def error_response(error: Exception, headers: Mapping[str, str] | None = None) -
 
 
 def replace_unicode_surrogates(text: str) -> str:
-    """Replace lone surrogates, which UTF-8 cannot encode.
+    """Replace each Unicode surrogate with "?", because UTF-8 cannot encode it.
 
-    An error message may quote them from the request.
+    An error message can contain surrogates if it quotes the request.
     """
     return text.encode(errors="replace").decode()
 

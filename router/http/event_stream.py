@@ -131,7 +131,10 @@ class EventStream(Response):
         return await anext(self._events)
 
     async def _send_events_until_error(self, request: Request, send: Send, chunk: bytes) -> bytes:
-        """Send events and heartbeats. Return the event that reports an error, or nothing if the client has left."""
+        """Send `chunk`, and then further events and heartbeats, until an error occurs or the client disconnects.
+
+        Return the encoded `error` event for the caller to send, or empty bytes after a disconnect.
+        """
         clock, check_seconds = asyncio.get_running_loop().time, limits.TOKENS_SECONDS / 2
         disconnect = asyncio.create_task(wait_for_disconnect(request))
         producing: asyncio.Task[bytes] | None = None

@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.policies import limits
+from raylite.policies.features.watch import QUERY_RESULTS_DIGEST_BYTES
 from raylite.policies.query import Dialect
 from raylite.policies.tokens import Scope
 from raylite.router.execution.results import TimedResponse
@@ -78,7 +79,9 @@ TableFilterParameter = Annotated[
     list[str] | None, Query(description="Send only this table's changes. Repeat it for more tables.")
 ]
 
-_LIVE_QUERY_EVENT_ID_PATTERN: Final = re.compile(rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * DIGEST_BYTES}}})")
+_LIVE_QUERY_EVENT_ID_PATTERN: Final = re.compile(
+    rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * QUERY_RESULTS_DIGEST_BYTES}}})"
+)
 _TOKEN_NO_LONGER_VALID_MESSAGE: Final = (
     "the API token was revoked, has expired, or no longer permits this stream"
 )
@@ -228,7 +231,7 @@ class EventStreamRoutes:
     ) -> tuple[SessionAsker, bool]:
         """Open a database session for an event stream. Return the session, and whether the client may write.
 
-        The queries of a read-only client run in a separate process.
+        If the client may only read, the session is read-only, and the server runs its SQL in a subprocess.
         """
         _, may_write = await authorize_query(
             self._authorizer, bearer_token(request), normalize_database_name_or_id(database)

@@ -40,7 +40,10 @@ _DOWNLOAD_URL_PATH: Final = "/d1-exports"
 
 
 class Export:
-    """One export, with its job and its file. `is_downloaded` is true once the file has been sent."""
+    """One SQL export that an HTTP client started, with its background job and its file on the gateway.
+
+    `is_downloaded` is true once the file has been sent to the client.
+    """
 
     def __init__(
         self, entry: DatabaseEntry, path: Path, job: ImportExportJob[Exported], spool: ImportExportDirectory
@@ -50,7 +53,7 @@ class Export:
 
     @property
     def is_busy(self) -> bool:
-        """Always false, because an export that no client waits for can be cancelled."""
+        """Always false, so that even a running export expires when its client stops polling."""
         return False
 
     @property
@@ -60,7 +63,7 @@ class Export:
 
     @property
     def idle_ttl_seconds(self) -> float:
-        """How long a finished export waits for its download, or an unfinished one for the next poll."""
+        """The seconds without a download (if complete) or a poll (otherwise) after which the export is discarded."""
         return limits.HTTP_FILE_SECONDS if self.job.status == "complete" else limits.HTTP_POLL_SECONDS
 
     def discard(self) -> None:
@@ -167,7 +170,7 @@ class ExportRoutes:
         )
 
     async def _allocate_export_path(self) -> Path:
-        """Return a path for a new export file. If the spool directory is full, first delete downloaded exports."""
+        """Return a path for a new export file. If the disk quota is used up, first delete downloaded exports."""
         try:
             return await self._import_export_directory.new_path()
         except Overloaded:

@@ -103,7 +103,8 @@ class GraphqlRoutes:
                 ]
             }
         raise ParameterError(
-            f"unsupported GraphQL query: raylite supports only {_STATEMENT_STATS_GRAPHQL_FIELD} and {_HOURLY_STATS_GRAPHQL_FIELD}"
+            "unsupported GraphQL query: "
+            f"raylite supports only {_STATEMENT_STATS_GRAPHQL_FIELD} and {_HOURLY_STATS_GRAPHQL_FIELD}"
         )
 
 
@@ -123,7 +124,10 @@ def _parse_query_stats_filter(variables: Mapping[str, Any]) -> QueryStatsFilter:
 
 
 def _sort_and_limit(groups: list[dict[str, Any]], query: str) -> list[dict[str, Any]]:
-    """Apply the query's `orderBy` and `limit`. By default, return all groups by descending total duration."""
+    """Sort and truncate rows of statistics by the `orderBy` and `limit` in the GraphQL text `query`.
+
+    By default, return all rows by descending total query duration.
+    """
     order, most = _ORDER_BY_ARGUMENT_PATTERN.search(query), _LIMIT_ARGUMENT_PATTERN.search(query)
     kind, field, count, direction = order.groups() if order else ("sum", "queryDurationMs", None, "DESC")
     ordered = sorted(

@@ -108,7 +108,9 @@ class EndpointGuard:
     async def authorize_request(
         self, request: Request, scope: Scope, database: str, *alternatives: Scope
     ) -> str:
-        """Authorize a request, and return the name or id of the database that it must use from now on.
+        """Authorize a request, and return the name or id of the database to which access was granted.
+
+        The caller must use that result instead of `database`, because a name can pass to another database.
 
         Args:
             request: The request, with its token.
@@ -169,8 +171,8 @@ class EndpointGuard:
     ) -> Response:
         """Authorize the request, and only then read its body and call the handler.
 
-        The handler gets the database that was authorized, because another database may take its name while
-        the body arrives.
+        The `database` path parameter is replaced with the name or id that the authorizer returned, because
+        another database may take the requested name while the body arrives.
         """
         if rule.scope is not None:
             named = request.path_params.get("database", "")

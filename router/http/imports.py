@@ -96,7 +96,10 @@ class Upload:
         return limits.HTTP_FILE_SECONDS
 
     def discard(self) -> None:
-        """Remove the file, unless a running upload or import uses it. That task then removes the file."""
+        """Delete the uploaded file, unless it is still being received or imported.
+
+        An import, or an upload that fails, deletes the file itself.
+        """
         if not self.is_busy:
             self._import_export_directory.remove(self.path)
 

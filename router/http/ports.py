@@ -87,9 +87,11 @@ class Authorizer(Protocol):
 
 
 async def authorize(authorizer: Authorizer, token: str, scope: Scope, database: str) -> Leave | None:
-    """Ask the authorizer for access, and return a `Leave` (a permission), or None if access is denied.
+    """Check whether an API token has `scope` on a database.
 
-    Routes call this instead of `Authorizer.check`, so that only True or a `Leave` grants access.
+    Return a `Leave`, which names the database that the request may use, or None if access is denied.
+    Routes call this instead of `Authorizer.check`, so that a custom authorizer cannot grant access by
+    accident with a truthy value other than True or a `Leave`.
     """
     decision: object = await authorizer.check(token, scope, database)
     if decision is True:
@@ -172,9 +174,9 @@ class DatabaseManager(Protocol):
         ...
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
-        """Recover a deleted database, under its former name if `new_name` is empty.
+        """Recover a deleted database, under its former name if `new_name` is empty. Return its catalogue entry.
 
-        Raises the errors of `lookup` and `create`, or `NotAllowed`.
+        Raises the errors of `lookup` and `create`, or `NotAllowed` if the registry refuses the recovery.
         """
         ...
 
@@ -190,5 +192,5 @@ class AllowAllAuthorizer:
         return Leave(database)
 
     async def who(self, token: str) -> str:
-        """Return "", because clients are anonymous."""
+        """Return "" as the client's name for the audit log, because clients are anonymous."""
         return ""

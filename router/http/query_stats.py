@@ -39,14 +39,17 @@ QueryStatsKey = tuple[str, int, str]
 
 
 class QueryStats:
-    """A bounded table of query statistics. `now` returns the Unix time in seconds."""
+    """A gateway's query statistics, summed by database, hour and SQL text.
+
+    When it is full, the least recently updated entry is dropped. `now` returns the Unix time in seconds.
+    """
 
     def __init__(self, now: Callable[[], float] = time.time) -> None:
         self._unix_clock = now
         self._totals_by_database_hour_sql: OrderedDict[QueryStatsKey, QueryTotals] = OrderedDict()
 
     def add(self, database_id: str, statements: Iterable[Statement], results: Sequence[Rows]) -> None:
-        """Record statements that have just run, with their results."""
+        """Add the durations and row counts of statements that have just run to the current hour's totals."""
         hour = int(self._unix_clock()) // HOUR_SECONDS * HOUR_SECONDS
         for statement, rows in zip(statements, results, strict=True):
             key = (database_id, hour, statement.sql[: limits.MAX_CACHED_SQL_CHARACTERS])

@@ -86,8 +86,9 @@ async def run_in_thread_if_large(job: Callable[[], ResultT], size: int) -> Resul
 
 
 async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, ResultT]) -> ResultT:
-    """Await `work`, but cancel it if it is slow and the client disconnects. The body must have been read.
+    """Await `work` and return its result, but cancel it if the HTTP client disconnects.
 
+    Disconnects are watched for only after `LONG_QUERY_SECONDS`. The request body must have been read.
     After a disconnect, this raises `RejectedRequest`, whose response no client receives.
     """
     working = asyncio.create_task(work)
@@ -181,9 +182,9 @@ def format_database_uuid(database_id: str) -> str:
 
 
 def normalize_database_name_or_id(text: str) -> str:
-    """Return a database id in its internal form if `text` is one, with or without dashes.
+    """Convert a database id, with or without UUID dashes, to 32 lowercase hexadecimal digits.
 
-    Return a name unchanged.
+    Any other text is taken to be a database name, and is returned unchanged.
     """
     return text.replace("-", "").lower() if _is_database_id(text) else text
 

@@ -22,11 +22,12 @@ from raylite.router.http.requests import StatementGroup
 
 
 class RequestSession:
-    """A database session, which orders queries by bookmark, that lasts for one HTTP request.
+    """The database session in which the statements of one HTTP request run.
 
     Args:
         target: The database.
-        constraint: A bookmark, `first-primary` or `first-unconstrained`. None if the request has no session.
+        constraint: Where reads may start: at a bookmark or later, on the primary (`first-primary`), or
+            on any replica (`first-unconstrained`). With None, all queries run on the primary.
         may_write: Whether the client is allowed to write.
 
     Raises:
@@ -40,7 +41,8 @@ class RequestSession:
     async def run(self, groups: Sequence[StatementGroup]) -> TimedResponse:
         """Run the request's statements atomically, and return the response. If one fails, raise its error.
 
-        A single statement runs without an explicit transaction, unless it may use OR FAIL.
+        A single statement runs without an explicit transaction, unless it may have SQLite's OR FAIL clause,
+        which would keep its partial changes after an error.
         """
         statements = tuple([statement for group in groups for statement in group.statements])
         mode = (
@@ -50,10 +52,10 @@ class RequestSession:
 
     @property
     def bookmark(self) -> str:
-        """The session's current bookmark, which a failed query also advances. Empty if there is no session.
+        """The bookmark to return to the HTTP client, or "" if the client sent no session header.
 
-        If the outcome of a write is unknown, this is `first-primary`, so that the client's next request goes
-        to the primary.
+        A failed query also advances it. If the outcome of a write in the session is unknown, this is
+        `first-primary`, so that the client's next request goes to the primary.
         """
         if not self._has_session_header:
             return ""
@@ -97,7 +99,8 @@ _SKIP_VALUE_SIZING_ABOVE_BYTES: Final = 80_000
 def estimate_response_bytes(asked: TimedResponse) -> int:
     """Estimate the size of a query's JSON response.
 
-    For a result with many cells, the values are not inspected.
+    If the column names of all rows already exceed `_SKIP_VALUE_SIZING_ABOVE_BYTES`, the lengths of the
+    values are not added.
     """
     results = asked.answer.results
     name_bytes = sum(len(one.rows) * sum([8 + len(name) for name in one.columns]) for one in results)
@@ -142,9 +145,9 @@ def _format_d1_rows(rows: Rows, results_format: str) -> object:
 
 
 def to_json_value(value: Value) -> JsonValue:
-    """Return a SQLite value in its JSON form, in which a blob is an array of numbers.
+    """Return a SQLite value in its JSON form, in which a blob is an array of byte values.
 
-    A long blob is encoded here, because a Python list would need eight times its size in memory.
+    A long blob is returned as pre-encoded JSON, because a Python list would need eight times the memory.
     """
     if not isinstance(value, bytes):
         return value

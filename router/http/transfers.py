@@ -33,9 +33,9 @@ _FILE_QUOTA_EXCEEDED_ADVICE: Final = (
 
 
 class ImportExportDirectory:
-    """The directory of import and export files.
+    """A gateway's temporary directory for uploaded import files and finished export files.
 
-    It is created on first use, for this process and user only.
+    It is created on first use. It belongs to one process, and only the owning OS user can access it.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -48,7 +48,7 @@ class ImportExportDirectory:
         self._file_removal_tasks: set[asyncio.Task[None]] = set()
 
     async def new_path(self) -> Path:
-        """Return a path for a new import or export file in the spool directory.
+        """Return an unused path in this directory for a new import or export file.
 
         Raises `Overloaded` if the directory exceeds its quota, or `StorageFull` if the disk is full.
         """
@@ -58,7 +58,7 @@ class ImportExportDirectory:
     def start_job(
         self, work: Callable[[ProgressCallback], Coroutine[object, object, JobResultT]]
     ) -> ImportExportJob[JobResultT]:
-        """Start a background job that uses the spool's files. `close` cancels it."""
+        """Start `work`, an import or export that uses this directory, in the background. `close` cancels it."""
         job = ImportExportJob(work)
         self._job_tasks.add(job.task)
         job.task.add_done_callback(self._job_tasks.discard)
@@ -168,9 +168,9 @@ class ImportExportJob(Generic[JobResultT]):
 
 
 def _log_unexpected_job_error(task: asyncio.Task[JobResultT]) -> None:
-    """Retrieve a job's exception, and log it if it is a bug.
+    """Log the exception of a finished import or export task, unless it is an ordinary raylite `Error`.
 
-    It is normal that no client polls for an expected error, so asyncio must not warn about it.
+    This also marks the exception as retrieved, so that asyncio does not warn if no client polls for it.
     """
     error = None if task.cancelled() else task.exception()
     if error is not None and not isinstance(error, Error):
@@ -190,7 +190,7 @@ class Transfer(Protocol):
 
     @property
     def is_evictable(self) -> bool:
-        """Whether this import or export may be discarded early, to make room for another in a full table."""
+        """Whether this import or export may be discarded before it expires, to make room for a new one."""
         ...
 
     @property
@@ -199,7 +199,7 @@ class Transfer(Protocol):
         ...
 
     def discard(self) -> None:
-        """End the transfer and release its file."""
+        """Release the import's or export's resources, such as its file, when the gateway stops tracking it."""
         ...
 
 
@@ -207,7 +207,9 @@ TransferT = TypeVar("TransferT", bound=Transfer)
 
 
 class ExpiringTransferStore(Generic[TransferT]):
-    """A gateway's imports or exports by key, ordered by their last use. A table belongs to one event loop.
+    """Holds a gateway's imports or exports under random keys, and discards those that stay unused.
+
+    An instance belongs to one event loop.
 
     Args:
         kind: "import" or "export", for error messages.
@@ -222,7 +224,7 @@ class ExpiringTransferStore(Generic[TransferT]):
     def add(self, make: Callable[[], TransferT]) -> str:
         """Create an import or export by calling `make`, and return the random key under which it is stored.
 
-        Raises `Overloaded`, without calling `make`, if the table is full and no entry can be evicted.
+        Raises `Overloaded`, without calling `make`, if the store is full and no entry can be evicted.
         """
         if len(self._transfers) >= limits.HTTP_TRANSFERS and not self.evict_one():
             raise Overloaded(
@@ -270,7 +272,7 @@ class ExpiringTransferStore(Generic[TransferT]):
         return key is not None
 
     def clear(self) -> None:
-        """Drop all transfers."""
+        """Discard all stored imports or exports, and cancel their expiry timers."""
         for timer in self._expiry_timers.values():
             timer.cancel()
         self._expiry_timers.clear()

@@ -123,7 +123,11 @@ class CursorBatchFetcher:
         self._start_close_task()
 
     async def _fetch_batch(self, number: int) -> CursorBatch:
-        """Fetch a batch of rows from the cursor. A broken connection loses no rows, so retry for a limited time."""
+        """Fetch the cursor's batch of rows with this sequence number.
+
+        A broken connection loses no rows, so retry for `CURSOR_RECONNECT_TIMEOUT_SECONDS`, and only then
+        raise `CursorLost`.
+        """
         loop, request = asyncio.get_running_loop(), FetchCursor(self._cursor_id, number)
         give_up_at = None
         while True:

@@ -36,9 +36,9 @@ class Route(msgspec.Struct, frozen=True):
     def from_candidates(
         cls, database_id: str, primary: str, copies: Sequence[Candidate], policy: RoutingPolicy, region: str
     ) -> Route:
-        """Build a route whose actors are in the order in which the routing policy ranks them.
+        """Build a route from `copies`, a database's primary and replicas, as `policy` ranks them for `region`.
 
-        Ignore any actor from the policy that is not a candidate, and always include the primary.
+        Ignore any actor that the policy returns but `copies` lacks. If the policy omits the primary, append it.
         """
         names = {one.actor for one in copies}
         nearest = [one.actor for one in policy.rank(region, copies) if one.actor in names]
@@ -60,7 +60,7 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class Transport(Protocol):
-    """Sends one query to one actor."""
+    """The interface through which a client sends a request to one primary or replica, without retries."""
 
     def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
         """Send a query on an open connection, without creating a task or setting a timeout.
@@ -86,7 +86,7 @@ class Transport(Protocol):
         ...
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
-        """Ask the actors to cancel the query with this number. Do not wait for them."""
+        """Ask these primary and replica actors to cancel the query whose id is `number`. Do not wait for them."""
         ...
 
     async def send_transfer_request(
@@ -112,7 +112,7 @@ class ReplicaFile(Protocol):
     """The database file of a replica on this node, which the client reads in its own process."""
 
     def read(self, query: Query, seen: Bookmark | None) -> tuple[InProcessReadResult, Bookmark] | None:
-        """Run a read-only query on the file, and return its rows and a bookmark that covers what it read.
+        """Run a read-only query on the file. Return its rows, and a bookmark at least as new as the data read.
 
         Return None if the query must go to an actor instead, for example because the file may be older
         than the bookmark `seen`.
@@ -121,7 +121,7 @@ class ReplicaFile(Protocol):
 
 
 class RouteDirectory(Protocol):
-    """Maps database names to routes."""
+    """Maps a database's name to its route, which lists the primary and replica actors that serve it."""
 
     def cached_route(self, name: str) -> Route | None:
         """Return the cached route, if any. The same object is returned until the route changes."""
@@ -147,9 +147,9 @@ class RouteDirectory(Protocol):
         ...
 
     def request_on_demand_replica(self, name: str, route: Route) -> None:
-        """Request, in the background, the start of an on-demand replica in `route.on_demand_replica_region`.
+        """Ask the registry to start a read replica of the database in `route.on_demand_replica_region`.
 
-        Any thread may call this method.
+        This does not wait for the replica. Any thread may call this method.
         """
         ...
 

@@ -1,8 +1,8 @@
 """The read path: an in-process read, the nearest replica, a hedged attempt at the next replica, and the primary.
 
 A read is sent with `expect_read`, so the server never lets it write. It therefore needs no idempotency key, can be
-sent to several actors at once, and never has an unknown outcome. If the server responds with `RESEND_AS_WRITE_RESPONSE`, the query
-continues on the write path.
+sent to several actors at once, and never has an unknown outcome. If the server responds with
+`RESEND_AS_WRITE_RESPONSE`, the query continues on the write path.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from raylite.router.query.write import WritePermit, WriteRequest
 def try_read_on_calling_thread(
     query: Query, destination: DatabaseRoutingState, region: str, seen: Bookmark | None, *, may_block: bool
 ) -> Reply | None:
-    """Try to run a read that is known to be fast on the calling thread, bypassing the event loop.
+    """Try to run a read on the calling thread, bypassing the event loop, if its SQL was fast when it last ran.
 
     Return None if the event loop must send the query. See `Router.try_read_on_calling_thread`.
     """
@@ -235,9 +235,10 @@ class ReadRequest(QueryRequest):
         return None
 
     async def _wait_for_any_attempt(self, seconds: float, *, has_next: bool) -> Answer | Failure | None:
-        """Wait up to `seconds` for any attempt in flight to end.
+        """Wait up to `seconds` for any actor that was sent the read to respond or fail.
 
-        Return the final response, return None if the read should continue, or raise the final error.
+        Return its response or raise its error. Return None instead if the wait timed out or the error is
+        retryable. `has_next` is true if another actor remains to be tried.
         """
         ended, _ = await asyncio.wait(
             self._attempts_in_flight, timeout=seconds, return_when=asyncio.FIRST_COMPLETED

@@ -147,7 +147,7 @@ class QueryRequest(abc.ABC):
         self._start_retry_task()
 
     def cancel(self) -> None:
-        """Ask the server to interrupt the query, but not before it has run for `LONG_QUERY_SECONDS`.
+        """Ask the server to interrupt the query, but delay that until the query is `LONG_QUERY_SECONDS` old.
 
         The `reply` future still completes. A write may have taken effect, or may still take effect.
         """
@@ -190,7 +190,7 @@ class QueryRequest(abc.ABC):
 
     @abc.abstractmethod
     def _client_shutdown_error(self) -> Error:
-        """Return the error for a request whose task was cancelled."""
+        """Return the error to report when the request's retry task is cancelled, as happens at client shutdown."""
 
     # Completion
 
@@ -326,7 +326,10 @@ class QueryRequest(abc.ABC):
     # Failure detection
 
     def _schedule_unresponsive_primary_reports(self, since: float) -> None:
-        """Periodically report the primary to the registry as unresponsive, until this request gets a response."""
+        """Start a timer that reports the primary to the registry as unresponsive, unless one is running.
+
+        It fires every `PRIMARY_UNRESPONSIVE_SECONDS` after the loop time `since`, until this request ends.
+        """
         if self._unresponsive_primary_timer is None:
             self._unresponsive_primary_timer = self._loop.call_at(
                 since + limits.PRIMARY_UNRESPONSIVE_SECONDS, self._report_unresponsive_primary

@@ -60,7 +60,10 @@ class Router:
             raise
 
     def start_query(self, query: Query, permit: WritePermit | None = None) -> QueryRequest:
-        """Start a query on the read path or the write path, and return the request without waiting for its reply."""
+        """Start sending a query, and return its `ReadRequest` or `WriteRequest` without waiting for the reply.
+
+        Raise `Cancelled` if the query must be sent as a write and `permit` has been revoked.
+        """
         request: QueryRequest
         needs_writer = query.transaction or query.key
         if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
@@ -90,8 +93,8 @@ class Router:
     def transport_and_route_directory(self) -> tuple[Transport, RouteDirectory]:
         """Return the router's current `Transport` and `RouteDirectory`.
 
-        Background tasks use these objects instead of the router, so that they never make a disconnected client
-        reconnect.
+        A database handle's router can reconnect a disconnected client when it is used. Background tasks must
+        not cause that, so they use these objects directly.
         """
         return self._transport, self._route_directory
 

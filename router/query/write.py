@@ -138,9 +138,10 @@ class WriteRequest(QueryRequest):
     async def _wait_for_attempt_response(
         self, actor: str, response: Awaitable[Answer | Failure]
     ) -> Answer | Failure | None:
-        """Wait for the response to one attempt at the write.
+        """Wait for the primary's response to one attempt at the write, and return it, or None to retry.
 
-        Return the final response, return None to retry, or raise the final error.
+        Raise the error of an attempt that got no response and cannot be retried. Raise `OutcomeUnknown` if
+        retries must stop while an attempt may have committed.
         """
         self._write_outcome_state, self._actor_of_pending_attempt = (
             self._write_outcome_state.next_state(WriteAttemptEvent.SENT),

@@ -31,7 +31,10 @@ class StagingSink(Datasink[str]):
         return f"raylite {self._database}"
 
     def write(self, blocks: Iterable[Block], ctx: Any) -> str:
-        """Store a task's blocks in the staging table. Return the receipt as JSON, because Ray puts it in a column."""
+        """Store a write task's blocks in the staging table, and return a `StagedRowsReceipt` that identifies them.
+
+        The receipt is JSON text, because Ray Data stores a write task's return value in a block's column.
+        """
         source = ArrowToSqliteConverter(self._staging_table.target_table, self._staging_table.options)
         batches = (batch for block in blocks for batch in _ray_block_to_column_batches(source, block))
         receipt = self._staging_table.stage_batches(api.connect(self._database), batches)

@@ -48,7 +48,7 @@ class FanOutQuery(msgspec.Struct, frozen=True):
 class DatabaseNameRange(msgspec.Struct, frozen=True):
     """The database names that sort after `start_exclusive`, up to and including `end_inclusive`.
 
-    None means no upper bound.
+    If `end_inclusive` is None, the range has no upper bound.
     """
 
     start_exclusive: str
@@ -64,7 +64,12 @@ class DatabaseRows(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EncodedResultChunk(msgspec.Struct, frozen=True):
-    """One output of a read task: an encoded `FanOutSummary`, and an encoded list of `DatabaseRows`."""
+    """One part of the output of a Ray task that queries many databases, encoded as MessagePack.
+
+    Attributes:
+        encoded_summary: A `FanOutSummary` with column types, a row count and errors.
+        encoded_rows: A list of `DatabaseRows`.
+    """
 
     encoded_summary: bytes
     encoded_rows: bytes
@@ -91,9 +96,10 @@ async def split_into_name_ranges(pattern: str, parallelism: int) -> list[Databas
 def query_databases_in_name_range(
     fan_out: FanOutQuery, names: DatabaseNameRange
 ) -> Generator[EncodedResultChunk]:
-    """Query the databases in a range of names, and yield their rows as chunks. The last chunk may have no rows.
+    """Query the databases in a range of names, and yield their rows as chunks. The last one may have no rows.
 
-    A failure is recorded in the summary. It ends the range, unless `fan_out.skip_failed_databases` is set.
+    A database's error is recorded in a chunk's summary instead of being raised. The remaining databases
+    are then left out, unless `fan_out.skip_failed_databases` is set.
     """
     summary, pieces, size = FanOutSummary(), list[msgspec.Raw](), 0
     entries = matching_databases(fan_out.database_name_pattern, names.start_exclusive, names.end_inclusive)
@@ -123,7 +129,7 @@ def query_databases_in_name_range(
 
 
 def decode_rows(encoded: bytes) -> list[DatabaseRows]:
-    """Decode the rows of a chunk, grouped by database."""
+    """Decode `EncodedResultChunk.encoded_rows` into slices of rows, each from one database."""
     return msgspec.msgpack.decode(encoded, type=list[DatabaseRows])
 
 

@@ -64,7 +64,8 @@ class PartitionQuery(msgspec.Struct, frozen=True):
 class PartitionedReadPlan(msgspec.Struct, frozen=True):
     """The queries that together read all rows of a result from one database.
 
-    Several partitions are all read at exactly `bookmark`. A single one may be read at a later state.
+    If several partitions were requested, all read the snapshot at `bookmark`, so that they are consistent.
+    If only one was requested, it may read a later state.
 
     Attributes:
         columns: The result's columns and their types, or None if only one partition was requested.
@@ -172,9 +173,9 @@ def _column_from_type_and_range(name: str, facts: Sequence[Value]) -> Column:
 
 
 def _choose_partition_column(columns: Sequence[Column], name: str) -> Column:
-    """Return the named column, or else the first numeric one.
+    """Return the column by whose values to split a result: `name`, or the first numeric one if `name` is "".
 
-    Raise `ParameterError` if there is none to partition by.
+    Raise `ParameterError` if there is no such column whose values are all finite numbers or NULL.
     """
     usable = [one for one in columns if one.kind in {ColumnKind.INTEGER, ColumnKind.REAL, ColumnKind.NULL}]
     usable = [

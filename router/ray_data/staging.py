@@ -97,7 +97,10 @@ class StagingTable:
     def commit_to_target_table(
         self, database: Database, receipts: Iterable[StagedRowsReceipt], seconds: float
     ) -> Loaded:
-        """Move the staged rows that `receipts` name into the target table in one transaction, within `seconds`."""
+        """Move staged rows into the target table in one transaction, with a timeout of `seconds`.
+
+        Only the rows of the write task attempts in `receipts` are moved. Return a summary of the load.
+        """
         chosen = {one.attempt_id: one for one in receipts}.values()
         encoder = RowEncoder(self.target_table, self.options)
         for receipt in [
@@ -139,9 +142,10 @@ def _drop_table(database: Database, name: str) -> None:
 
 
 def _call_with_retries(call: Callable[[], ResultT], timeout_seconds: float = math.inf) -> ResultT:
-    """Repeat an idempotent call while the database fails over or is overloaded.
+    """Repeat an idempotent call while the database fails over or is overloaded, and return its result.
 
-    A call that its own timeout interrupted is not repeated, because it would block other writes for as long again.
+    A call that was interrupted after its full `timeout_seconds` is not repeated, because each repeat
+    would block other writes for that long.
     """
     unknown: OutcomeUnknown | None = None
     first_failure = 0.0

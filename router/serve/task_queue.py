@@ -383,9 +383,11 @@ class TaskQueue(TaskProcessorAdapter):
     def _store_task_attempt_status(
         self, task: dict[str, Any], status: str, result: str | None, seconds: float = 0.0, queue: str = ""
     ) -> None:
-        """Store the status of one attempt to run a task, unless another attempt has begun or succeeded.
+        """Store the status and result of one attempt to run a task, and set its due time `seconds` from now.
 
-        With `queue`, also add a task to that queue that reports the outcome.
+        A success is stored unless the task has already succeeded or was cancelled. Any other status is stored
+        only if this attempt is still the running one. If `queue` names a dead-letter queue, also add a task
+        to it with this task's id, result and arguments.
         """
         mine = "WHERE id = ? AND attempts = ? AND status = 'STARTED'"
         if status == "SUCCESS":

@@ -80,7 +80,10 @@ class ClientTransport:
         return self._connection_pool.send_read_blocking(actor, query, seconds)
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
-        """Cancel a query in the background. An actor that misses the message stops at the timeout."""
+        """Ask these actors, in the background, to cancel the query whose id is `number`.
+
+        An actor that misses the message stops the query at the query's timeout.
+        """
         for actor in actors:
             task = asyncio.create_task(self._cancel_query_on_actor(actor, number))
             self._query_cancellation_tasks.add(task)
@@ -106,7 +109,7 @@ class ClientTransport:
         return reply
 
     def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
-        """Send a query if a connection is already open, and return the future response."""
+        """Send a query on an open connection. Return a future for the response, or None if none is open."""
         connection = self._connection_pool.get_if_open(actor)
         return (
             cast("asyncio.Future[Answer | Failure]", connection.start_request(query)) if connection else None
@@ -143,7 +146,7 @@ class ClientTransport:
         self._routing_table.on_database_reachable_again(name)
 
     def request_on_demand_replica(self, name: str, route: Route) -> None:
-        """Ask the registry, in the background, to start the on-demand replica that the route calls for."""
+        """Ask the registry, in the background, to start a read replica in `route.on_demand_replica_region`."""
         self._replica_start_requester.request(name, route)
 
     async def report_unresponsive_primary(self, name: str) -> None:

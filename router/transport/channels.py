@@ -35,7 +35,10 @@ class HostedActorConnection(Connection):
     def send_with_callback(
         self, message: WireMessage, on_reply: ReplyCallback | asyncio.Future[WireMessage | None]
     ) -> None:
-        """Send a request, and record whether it opens or ends a transaction or belongs to a transfer."""
+        """Send a request, and pass its reply to `on_reply`.
+
+        Also record any transaction, export, import or cursor activity, which `is_in_use` checks.
+        """
         self._has_sent_request = True
         if not isinstance(message, Query):
             self._last_non_query_request_at = boottime()

@@ -160,9 +160,10 @@ class ConnectionPool:
             _close_idle_connections(self._blocking_connections.pop(actor)[1])
 
     def send_read_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
-        """Run a query on the calling thread. Return None if the event loop must run it instead.
+        """Send a read over a blocking socket, and return the response.
 
-        This requires an open multiplexed connection to the actor, because only that one detects a dead peer.
+        Return None if the event loop must send the read instead: after any failure, or if the event loop has
+        no socket of its own to this actor. That socket is required because only its pings detect a dead peer.
         """
         blocking = self._blocking_connections.get(actor)
         if blocking is None:

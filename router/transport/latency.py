@@ -72,10 +72,10 @@ class RoundTripSamples:
 
 
 async def ping_until_closed(connection: PingableConnection, measured: Callable[[float], None]) -> None:
-    """Ping an actor until the connection closes, and pass each round-trip time in milliseconds to `measured`.
+    """Ping an actor until the connection closes, and pass each round trip in milliseconds to `measured`.
 
-    A stopped process keeps its sockets open. Abort the connection if a ping fails while requests await a reply.
-    A timeout that fires late shows that this process was stalled, and says nothing about the actor.
+    Abort the connection if a ping fails while requests await a reply, because a frozen peer keeps its
+    sockets open. Do not abort if the ping's timeout fired late, which shows that this process was stalled.
     """
     loop = asyncio.get_running_loop()
     pauses = (

@@ -29,11 +29,12 @@ _MAX_CACHED_REPLICA_LOOKUPS: Final = 1024
 
 @dataclass(slots=True)
 class _CachedReplicaLookup:
-    """The cached result of looking for a database's replica on this node.
+    """The cached result of looking for a database's replica file on this node.
 
     Attributes:
         not_found_cached_until: If no replica was found, the time until which the lookup is not repeated.
-        last_read_sent_to_actor_at: When a read was last sent to the actor.
+        last_read_sent_to_actor_at: When a read last went to the actor instead of the file, to keep the
+            database from hibernating.
     """
 
     actor: str

@@ -17,11 +17,11 @@ _MAX_TRACKED_PRIMARY_PROCESSES: Final = 1024
 
 
 class RegistryLookupBudget:
-    """Limits a client's registry lookups, with a token bucket for each host actor or dedicated actor.
+    """Rate-limits a client's registry lookups for databases that do not respond.
 
-    The token is refunded if the database responds after the lookup. So a working host actor can have any
-    number of its databases woken. A failed one causes few lookups, however many of its databases have
-    waiting queries.
+    There is one token bucket for each process that runs primaries, and one process can run many. A lookup
+    wakes a hibernating database, and its token is refunded if the database then responds. A healthy process
+    can therefore have any number of databases woken, while a failed one causes only a few lookups.
     """
 
     def __init__(self) -> None:

@@ -27,10 +27,10 @@ REPLICA_START_RETRY_SECONDS: Final = 5.0
 
 
 def on_demand_replica_region(entry: RouteEntry, region: str, regions: Regions) -> str:
-    """Return the nearest region in which a client in `region` can have a replica started on demand.
+    """Return the region in which a client in `region` should ask for a read replica to be started, or "".
 
-    Return "" if there is none, or if it is another region that is no nearer than the primary or a
-    running replica.
+    This is the client's own region if it is in `entry.on_demand_regions`. Otherwise it is the nearest of
+    those regions, provided that it is nearer than the primary and every running replica.
     """
     if not entry.on_demand_regions or region in entry.on_demand_regions:
         return region if entry.on_demand_regions else ""
@@ -60,9 +60,9 @@ class ReplicaStartRequester:
         self._is_closed = False
 
     def request(self, name: str, route: Route) -> None:
-        """Ask the registry, in the background, to start the on-demand replica that the route calls for.
+        """Ask the registry, in the background, to start a read replica in `route.on_demand_replica_region`.
 
-        Any thread may call this.
+        `name` is the database's name. Any thread may call this.
         """
         key = f"{route.database_id}:{route.on_demand_replica_region}"
         if (

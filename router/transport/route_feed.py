@@ -38,7 +38,7 @@ class RouteSubscription:
         self.is_connected = False
 
     def on_database_added_or_removed(self, name: str) -> None:
-        """Queue a subscription update for a database that was added to `names` or removed from it."""
+        """Queue an update for the routing actor, after a database joined or left the set of subscribed names."""
         if self._subscription_id:  # otherwise all names are sent once there is one
             self._unsent_subscription_changes[name] = None
             self._database_names_changed_event.set()

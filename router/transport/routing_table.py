@@ -45,20 +45,24 @@ MAX_REGISTRY_LOOKUPS_IN_FLIGHT: Final = 32
 class RouteRecord:
     """A client's routing state for one database.
 
+    Routes come from two sources: lookups in the registry, and updates from the routing actor.
     Other threads may read `route` and `health_by_actor`, and set `is_recently_used`.
 
     Attributes:
         route: The route in use, or None if the database must be looked up.
-        health_by_actor: The health of the route's primary and replicas by actor name. It is replaced, never changed.
+        health_by_actor: The health of the route's primary and replicas. It is replaced, never changed.
         is_recently_used: Whether the route was ranked or looked up since it last came up for eviction.
-        routing_actor_contradicts_registry: Whether `route` is waiting to be checked with the registry.
-        last_route_from_routing_actor: The last route from the routing actor. `routing_actor_update_count` counts these.
-        is_confirmed_by_routing_actor: Whether the routing actor has agreed with the registry's last response.
+        routing_actor_contradicts_registry: Whether the two sources disagree, so that `route` is waiting to
+            be checked with the registry again.
+        last_route_from_routing_actor: The route in the routing actor's latest update.
+        routing_actor_update_count: The number of such updates for this database.
+        is_confirmed_by_routing_actor: Whether that actor has agreed with the registry's last response.
         registry_responded_at: The time of that response.
         registry_lookup_task: The call of `Registry.wake` in flight.
         failed_primary: The primary whose failure caused the last lookup, until the database responds.
         next_registry_recheck_at: The earliest time for another such lookup.
-        may_skip_backoff_again_at: The earliest time at which a query whose route was withdrawn skips its backoff again.
+        may_skip_backoff_again_at: The earliest time at which another query may retry at once because its
+            route was removed.
         route_change_future: Completes at the next change of `route`, or when a lookup succeeds.
     """
 
@@ -202,10 +206,10 @@ class RoutingTableWatcher:
         return record
 
     def _evict_route_if_cache_full(self) -> None:
-        """Evict one record if the cache is full, in approximate LRU order.
+        """Evict one database's route if the cache is full, in approximate LRU order.
 
-        The names move from a queue of recent ones to a queue of candidates for eviction, each half the cache's size.
-        A candidate that is used before it reaches the front of its queue becomes recent again.
+        Database names move from a queue of recently used ones to a queue of eviction candidates, each half the
+        cache's size. A candidate that is used before it reaches the front returns to the first queue.
         """
         while True:
             while len(self._recently_used_databases) >= MAX_CACHED_ROUTES_PER_CLIENT // 2:
@@ -271,7 +275,10 @@ class RoutingTableWatcher:
         return record.route or lookup.result()
 
     def _recheck_route_with_registry(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry] | None:
-        """Start a registry lookup for a route that may be stale, if the rate limit for lookups allows it."""
+        """Start a registry lookup for a cached route that may be stale, and return the lookup's task.
+
+        Return None if no route is cached, a lookup is already running, or the rate limit forbids one.
+        """
         route, now = record.route, self._loop.time()
         if route is None or record.registry_lookup_task is not None or now < record.next_registry_recheck_at:
             return None
@@ -327,9 +334,9 @@ class RoutingTableWatcher:
         return entry.route
 
     def _apply_registry_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
-        """Store the route that the registry returned.
+        """Cache the route that the registry returned for a database, or None if the database has no route.
 
-        Schedule another check if the routing actor sent a different route.
+        If the routing actor last sent a different route, either may be stale, so schedule another lookup.
         """
         if self.route_records_by_name.get(name) is not record:  # it was evicted during the call
             return

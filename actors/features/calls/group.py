@@ -66,9 +66,10 @@ class FunctionCallGroup(GroupCommit):
         self._call_context.process_pool.release(self.function_process)
 
     def take_unstarted_jobs(self) -> list[WriteJob]:
-        """Remove and return the unstarted jobs, last first, if the group has run too long to start more calls.
+        """Remove and return the calls that have not started, last first, once the time to start calls is over.
 
-        They must be able to time out in the writer's queue, with an error that says that they did not run.
+        Until then, return an empty list. The calls go back to the write queue, so that they can time out
+        there with an error that says that they did not run.
         """
         removed: list[WriteJob] = []
         while boottime() >= self._accepts_calls_until:
@@ -79,7 +80,10 @@ class FunctionCallGroup(GroupCommit):
         return removed
 
     def run(self) -> None:
-        """Run the group's function calls for up to `SLOW_QUERY_THRESHOLD_SECONDS`, and commit them together."""
+        """Run the queued calls of users' functions in one transaction, and commit them together.
+
+        The group stops taking further calls after `SLOW_QUERY_THRESHOLD_SECONDS`.
+        """
         job: WriteJob | None = self.jobs[0]
         evict_at, free_bytes = math.inf, limits.MAX_GROUP_COMMIT_RESULT_BYTES
         try:

@@ -18,14 +18,21 @@ from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
 
 
 class FunctionCallJobFactory:
-    """Creates the write jobs for a primary's `Database.call` requests. All methods belong to the event loop."""
+    """Creates the write jobs that run users' functions (`Database.call`) on a primary.
+
+    Call all methods on the event loop.
+    """
 
     def __init__(self, context: FunctionCallContext) -> None:
         self.call_context = context
         self._on_process_available: RequeueCallback | None = None
 
     def create_job(self, call: Query, arrived: float, seconds: float) -> WriteJob:
-        """Return the job for a call, or raise if this primary must not run the function."""
+        """Return the write job that runs a user's function.
+
+        Raise if functions are switched off, or if the client's kind or Python version is unsupported. A retry
+        then gets a job that looks up the outcome of the earlier attempt, which may have been committed.
+        """
         assert isinstance(call, Call), "the primary registers this factory for calls"
         error = _reason_to_refuse_call(call, self.call_context.config)
         if error is None:
@@ -51,7 +58,10 @@ class FunctionCallJobFactory:
 
 
 class FunctionCallJob(WriteJob):
-    """A function call in the writer's queue. Other writes may pass it until a process is free to run it."""
+    """A call of a user's function in the primary's write queue.
+
+    Later writes may overtake it until a child process is free to run the function.
+    """
 
     __slots__ = ("_job_factory",)
 

@@ -69,7 +69,11 @@ class FunctionProcessPool:
         self._is_stopped = False
 
     def try_acquire(self, borrower: ProcessAvailableCallback) -> FunctionProcess | None:
-        """Borrow a process, which the caller must `release`. If none is free, return None and call `borrower` later."""
+        """Borrow a child process that runs users' functions. The caller must `release` it.
+
+        If none is free, return None. The callback `borrower` is then called with None once one is free, or
+        with the error if none could be started.
+        """
         if borrower in self._processes_reserved_for_waiters:
             offered, timer = self._processes_reserved_for_waiters.pop(borrower)
             timer.cancel()

@@ -247,7 +247,11 @@ class FunctionCallRunner:
             )
 
     def _decide_call_result(self, finished: Finished) -> tuple[bytes, Error | None]:
-        """Decide whether the call keeps its writes. Return its pickled result and the function's error, or raise."""
+        """Set `keeps_writes` for a finished function. Return its pickled result, and its error or None.
+
+        Raise if the call must fail regardless: a query had a fatal error, the result is too large, or the
+        writes to keep were rolled back or violate a foreign key.
+        """
         if self._fatal_error is not None:
             raise self._fatal_error
         size, limit = len(finished.pickled_result), self._call_context.config.result_bytes

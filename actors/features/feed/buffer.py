@@ -25,8 +25,8 @@ _SPILLED_PART_HEADER: Final = struct.Struct(">?I")
 class ChangeBuffer:
     """Buffers change feed entries as encoded records: the newest in memory, and the others in a temporary file.
 
-    A record has at most `MAX_CHANGE_FEED_ROW_BYTES`, unless it holds a single change. Such a record is split into parts of that
-    size.
+    A record has at most `MAX_CHANGE_FEED_ROW_BYTES`, unless it holds a single change. Such a record is split into parts
+    of that size.
 
     Args:
         folder: The directory for the file.

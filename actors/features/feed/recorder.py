@@ -107,12 +107,15 @@ class ChangeRecorder(EngineExtension):
         self._change_buffer.clear()
 
     def should_wrap_statement(self, sql: str) -> bool:
-        """Return whether the feed is on and the statement changes the schema."""
+        """Return whether the statement must run inside `wrap_statement`: a schema change while the feed is on."""
         return self.needs_write_hooks and first_word(sql) in DDL_KEYWORDS
 
     @contextlib.contextmanager
     def wrap_statement(self, sql: str) -> Generator[None]:
-        """Wrap a schema statement, and add its effect on the feed's tables to the change feed."""
+        """Return a context in which to run a schema statement, so that the change feed records its effect.
+
+        On exit, it buffers an entry for each table of the feed that was created, altered or dropped.
+        """
         self._read_back_last_insert()
         before = self._settings_planner.table_names() if first_word(sql) == "ALTER" else None
         yield

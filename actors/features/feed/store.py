@@ -113,13 +113,14 @@ class ChangeFeedStore:
         settings: FeedSettings,
         trim_bytes: int = limits.FEED_EXTRA_TRIM_BYTES_PER_WRITE,
     ) -> None:
-        """Append a transaction's changes to the feed, and delete older changes that exceed the retention limits.
+        """Append a transaction's changes to the feed, and delete older changes beyond the retention limits.
 
         Args:
-            transaction: The id of the transaction. Its rows are never trimmed.
-            parts: The encoded changes, each with a flag that says whether its record continues in the next part.
+            transaction: The id of the transaction. Its own changes are not deleted.
+            parts: The encoded changes, each with a flag that is True if its record continues in the next part.
             settings: The retention limits.
-            trim_bytes: How much more to trim than is appended. A small write must stay short after a long pause.
+            trim_bytes: The most bytes to delete beyond the number appended. This keeps a small write fast
+                even if many changes have expired.
         """
         now_us = machine.wall_us()
         anchor, start, oldest_us = cast(
@@ -147,9 +148,8 @@ class ChangeFeedStore:
     def _trim_oldest_rows(self, transaction: bytes, furthest: int, excess: int, expired_us: float) -> None:
         """Delete the oldest rows of the change feed that exceed its size limit or its age limit.
 
-        Rows that start before the feed position `excess` exceed the size limit.
-
-        No row after the position `furthest` is trimmed.
+        Those are the rows that start before the byte position `excess`, or were written by the time
+        `expired_us`. In any case, deletion stops at the position `furthest` and at the rows of `transaction`.
         """
         for (anchor,) in self._internal_sql.execute_with_params(
             _LAST_TRIMMABLE_ROW_SQL, transaction, furthest, excess, expired_us

@@ -84,7 +84,10 @@ class DumpSchemaRestorer:
         return True
 
     def add_pending_virtual_tables(self) -> None:
-        """Add the declared virtual tables to the schema. Their shadow tables are read-only from then on."""
+        """Add to the schema the virtual tables whose definitions have been read from the dump so far.
+
+        Their shadow tables are read-only from then on.
+        """
         pending, self._pending_virtual_tables = self._pending_virtual_tables, []
         for name, sql in pending:
             check_vector_object_access(sql, readonly=False)
@@ -101,7 +104,10 @@ class DumpSchemaRestorer:
                 raise StatementError(f"cannot restore the virtual table {name!r}: {verdict!s}")
 
     def _queue_virtual_table(self, row: str) -> None:
-        """Remember the virtual table that a row for `sqlite_schema` describes."""
+        """Parse a dump's INSERT into `sqlite_schema`, and queue the virtual table that it defines for creation.
+
+        `row` is the statement from its column list on. Raise `NotAllowed` if it inserts anything else.
+        """
         found = list(islice(tokens(row), _MAX_SCHEMA_INSERT_TOKENS))
         shape = " ".join("?" if one.kind is TokenKind.STRING else one.text.lower() for one in found)
         values = [unquote_token(one) for one in found if one.kind is TokenKind.STRING]

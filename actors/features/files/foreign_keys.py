@@ -73,9 +73,10 @@ class ImportForeignKeyChecker:
             self._set_enforcement(False)
 
     def resume_enforcement(self) -> None:
-        """Switch foreign keys on again if the file switched them off after its own BEGIN.
+        """Switch foreign keys on again if the imported file switched them off inside its own transaction.
 
-        SQLite would have ignored that PRAGMA and left no orphan, so the rows are checked later.
+        SQLite itself ignores that PRAGMA in a transaction, so the file must not leave violations. The changed
+        tables are therefore checked before the import commits.
         """
         if self._is_enforcement_off_until_commit:
             self._is_enforcement_off_until_commit, self._needs_violation_check = False, True
@@ -156,10 +157,11 @@ class ImportForeignKeyChecker:
         self._needs_violation_check = False
 
     def _drops_parent_table_for_rebuild(self) -> bool:
-        """Return whether the statement drops a parent table, in a file that has switched foreign keys off before.
+        """Return whether the statement seems to drop a parent table only to replace it with a new version.
 
-        The Drizzle ORM switches them on again after the first of several rebuilds, and the later ones would delete
-        their child rows. A drop that is no rebuild leaves orphans, and fails the check.
+        This is assumed if the imported file has switched foreign keys off before. The Drizzle ORM switches them
+        on again after the first of several rebuilds, and the later drops would delete their child rows. If the
+        table is not replaced, its orphans fail the foreign key check before the commit.
         """
         if self._table_dropped_by_statement is None or not self._file_has_disabled_foreign_keys:
             return False

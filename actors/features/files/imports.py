@@ -123,7 +123,10 @@ class ImportJob(InternalWriteJob):
 
 
 class ImportRequestHandler:
-    """Serves the import requests of one primary. A primary that is draining neither opens nor starts an import."""
+    """Serves the requests with which clients upload a file to a primary and import it.
+
+    A primary that is draining (finishing its queries before it stops) neither opens nor starts an import.
+    """
 
     def __init__(self, owner: str, region: str, spool: ImportExportTempFolder, runner: JobRunner) -> None:
         self._actor_name, self._region, self._upload_file_spool, self._job_runner = (
@@ -215,9 +218,9 @@ class ImportRequestHandler:
         )  # fmt: skip
 
     async def _apply_file_to_database(self, database: str, load: FileLoadState, seconds: float) -> str:
-        """Apply a whole file to the database, and return the bookmark after it or raise the import's error.
+        """Apply an uploaded file to the database, and return the log position after it as a bookmark string.
 
-        Either happens only once the database state that the import saw is committed by a quorum.
+        It returns, or raises the import's error, only once a quorum has committed what the import saw.
         """
         result, mark = await self._job_runner.run(database, ImportJob(load, seconds))
         if result.execution_result.error is not None:

@@ -148,7 +148,8 @@ def _add_error_location(error: Error, where: str) -> Error:
         if (
             len(message) > _MAX_ERROR_MESSAGE_CHARACTERS
         ):  # SQLite quotes a whole token, such as an unclosed string
-            message = f"{message[: _MAX_ERROR_MESSAGE_CHARACTERS // 2]} ... {message[-_MAX_ERROR_MESSAGE_CHARACTERS // 2 :]}"
+            half = _MAX_ERROR_MESSAGE_CHARACTERS // 2
+            message = f"{message[:half]} ... {message[-half:]}"
         if "\N{NO-BREAK SPACE}" in message:
             message += ". The text has a no-break space (U+00A0), which SQLite reads as part of a name"
         return type(error)(f"{where}: {message}", error.code, error.offset)

@@ -144,11 +144,11 @@ class TableLoader:
                 raise _build_row_insert_error(f"row {number}", error) from error
 
     def _postpone_foreign_key_checks(self, table: str) -> None:
-        """Let the rows of a table that references itself arrive in any order.
+        """Let the rows of a table with a foreign key to itself arrive in any order.
 
-        While a deferred violation is open, SQLite scans the table for the children of each new row. So foreign keys are
-        switched off and checked afterwards. They are only deferred if an insert can start a cascade, or if the check
-        could not tell new orphans from old ones.
+        Normally this switches foreign keys off, and the table is checked after the load. Deferring them is
+        slower: while a violation is open, SQLite scans the table for the children of each new row. They are
+        deferred instead if an insert can start a cascade, or if old violations would fail the check.
         """
         if not self._execute_sql(_HAS_FOREIGN_KEY_TO_ITSELF_SQL, table):
             return
@@ -178,9 +178,10 @@ class TableLoader:
         )
 
     def _take_chunks_from_staging_table(self, staged: StagedChunks) -> Iterator[bytes]:
-        """Yield the chunks of rows that `staged` lists, and delete them from the staging table.
+        """Yield and delete the encoded batches of rows that earlier writes stored in a staging table.
 
-        Then replace the table's remaining rows with a marker that records the load as committed.
+        `staged` names the table and the batches. At the end, the table holds only a marker row, which tells a
+        retry that the load was committed.
         """
         table = quote_identifier(staged.table)
         # Each chunk is deleted as it is read, so that the target table reuses its pages.

@@ -56,7 +56,10 @@ class SqlFileTransaction:
     def authorize(
         self, action: int, first: str | None, second: str | None, database: str | None, trigger: str | None
     ) -> int:
-        """Act as SQLite's authorizer: note the action, and leave the decision to the engine's authorizer."""
+        """Act as SQLite's authorizer: note changed tables for the foreign key check, and delegate the decision.
+
+        Return the result code of the connection's usual authorizer.
+        """
         if not self._authorizer.is_bypassed:
             self._foreign_key_checker.record_authorizer_action(action, first, second)
         return self._authorizer(action, first, second, database, trigger)
@@ -90,7 +93,10 @@ class SqlFileTransaction:
         self._foreign_key_checker.check_changed_tables()
 
     def _intercept_control_statement(self, word: str, sql: str) -> bool:
-        """Handle a BEGIN, COMMIT, VACUUM or PRAGMA that must not reach SQLite. Return False for other statements."""
+        """Emulate or skip a BEGIN, COMMIT, VACUUM or PRAGMA that cannot run inside the import's transaction.
+
+        Return True if it was handled, and False if SQLite must run it. `word` is its first keyword.
+        """
         if word in ("PRAGMA", "EXPLAIN"):  # SQLite applies a setting even under EXPLAIN
             pragma = parse_pragma(sql)
             return pragma is not None and self._apply_pragma(*pragma)

@@ -62,7 +62,7 @@ class OpenTransfers(Generic[TransferT]):
         self._is_stopped = False
 
     def reserve_slot(self) -> None:
-        """Reserve a slot for a new transfer, or raise `Overloaded`.
+        """Reserve a slot for a new import or export. Raise `Overloaded` if all `limits.TRANSFERS` are in use.
 
         The caller must then call `add` or `release_slot`.
         """
@@ -146,7 +146,7 @@ async def _end_transfer_and_remove_file(transfer: Transfer) -> None:
 
 
 class BookmarkedSnapshot(msgspec.Struct, frozen=True):
-    """A snapshot of a database file, with the bookmark of its state."""
+    """A snapshot of a database file, with the log position (bookmark) of the state that it holds."""
 
     snapshot: Snapshot
     bookmark: Bookmark
@@ -163,7 +163,10 @@ class FileExport:
 
     @property
     def is_busy(self) -> bool:
-        """Always False, because an export is useless once its client has stopped sending requests."""
+        """Whether running work keeps this export from expiring while its client sends no requests.
+
+        Always False, because an export is useless without its client.
+        """
         return False
 
     async def read_part(self, offset: int) -> ExportPart:

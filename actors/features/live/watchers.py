@@ -150,7 +150,10 @@ class LongPollServer:
         return self._waiting_poll_count
 
     def submit(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
-        """Accept a client's long poll, and return an awaitable for the response. Raise if it cannot be served here."""
+        """Accept a long poll: a request to respond when a query's result changes. Return an awaitable response.
+
+        Raise if this actor cannot serve reads, the client's log position is invalid, or too many polls wait.
+        """
         position, history = self._get_committed_position()
         for encoded in filter(None, (watch.after, query.bookmark)):
             history.check_same_database(bookmark := Bookmark.parse(encoded))
@@ -365,10 +368,10 @@ class LongPollServer:
         return Answer([], bookmark, service.name, service.region, self._is_primary, False, seen=seen)
 
     def _on_poll_timeout(self, group: _LiveQueryPollGroup, waiter: _LongPoll) -> None:
-        """Respond without results to a poll that has timed out.
+        """Respond without results to a long poll that has timed out.
 
-        The response has the current bookmark and, in `seen`, the last position at which the result was checked. If the
-        bookmark is later, the client knows that the query has yet to run again.
+        The response has two log positions: `bookmark` is the current one, and `seen` the last at which the
+        result was checked. If `bookmark` is later, the client knows that the query has yet to run again.
         """
         try:
             self._respond_to_poll(
@@ -409,7 +412,7 @@ class LongPollServer:
             self._remove_poll_group(group)
 
     def _remove_poll_group(self, group: _LiveQueryPollGroup) -> None:
-        """Remove a group that has no waiting polls, and cancel its live query if that is running."""
+        """Forget a live query for which no long poll waits any more, and cancel it if it is running."""
         if group.removal_timer is not None:
             group.removal_timer.cancel()
         group.rerun_task.cancel()

@@ -35,11 +35,11 @@ _INDEX_BUILDS_FOR_COLUMN_SQL: Final = f"""
     SELECT {_INDEX_BUILD_SELECT_LIST_SQL}, ?1, c.name
     FROM pragma_index_list(?1) AS i CROSS JOIN {INDEX_BUILDS_TABLE} AS b CROSS JOIN pragma_index_info(i.name) AS c
     WHERE i.name = {_RENAME_TRACKING_INDEX_NAME_SQL} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
-_INDEX_REQUEST_SELECT_LIST_SQL: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
+_INDEX_REQUEST_COLUMNS_SQL: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
     dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"""
 """The SQL that selects an index request's columns. The casts avoid the decoding of text that is not UTF-8."""
 _INDEX_REQUEST_FOR_COLUMN_SQL: Final = (
-    f"SELECT {_INDEX_REQUEST_SELECT_LIST_SQL}, NULL FROM {INDEX_DDL_REQUESTS_TABLE} "
+    f"SELECT {_INDEX_REQUEST_COLUMNS_SQL}, NULL FROM {INDEX_DDL_REQUESTS_TABLE} "
     "WHERE table_name = ? AND column_name = ?"
 )
 _TABLE_EXISTS_SQL: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?"
@@ -131,7 +131,7 @@ def read_index_requests(
     if not has_table(connection, INDEX_DDL_REQUESTS_TABLE):
         return []
     model = "CAST(model AS BLOB)" if with_models else "NULL"
-    sql = f"SELECT {_INDEX_REQUEST_SELECT_LIST_SQL}, {model} FROM {INDEX_DDL_REQUESTS_TABLE} ORDER BY rowid LIMIT {limit}"
+    sql = f"SELECT {_INDEX_REQUEST_COLUMNS_SQL}, {model} FROM {INDEX_DDL_REQUESTS_TABLE} ORDER BY rowid LIMIT {limit}"
     return [_index_request_from_row(row) for row in connection.execute(sql, can_cache=False)]
 
 

@@ -117,10 +117,14 @@ class VectorSqlFunctions(EngineExtension):
     def _find_nearest_candidate_rowids(
         self, table: Value, column: Value, query: Value, k: Value, effort: Value = 1
     ) -> str | None:
-        """Return a JSON array of rowids that should include the `k` nearest rows, or NULL if the search must be exact.
+        """Return a JSON array of rowids that should include the `k` rows nearest to the vector `query`.
 
-        The first `MIN_RERANK_CANDIDATES_PER_RESULT * k` elements come from the index, nearest first, and are null if it has fewer.
-        The array ends with the rows that changed since the index was last updated.
+        Return None if the index cannot be used, so that the search must scan every row. `effort` scales how
+        much of the index is searched.
+
+        The array starts with the index's matches, nearest first, padded with nulls to at least
+        `MIN_RERANK_CANDIDATES_PER_RESULT * k` elements. It ends with the rows that changed since the index was last
+        updated.
         """
         if not (isinstance(k, int) and k > 0 and isinstance(effort, int | float) and 0 <= effort < math.inf):
             raise ParameterError(
@@ -159,7 +163,10 @@ class VectorSqlFunctions(EngineExtension):
         return msgspec.json.encode([*ranked, *padding, *pending]).decode()
 
     def _select_rowids(self, source: str, *params: Value) -> list[int]:
-        """Select rowids as one JSON text, which is cheaper than many rows, because each row releases the GIL."""
+        """Return the rowids that `SELECT rowid FROM <source>` yields.
+
+        They are fetched as one JSON text, which is cheaper than many rows, because each row releases the GIL.
+        """
         sql = f"SELECT json_group_array(id) FROM (SELECT rowid AS id FROM {source})"
         [(found,)] = self._connection.execute(sql, params)
         return msgspec.json.decode(cast("str", found), type=list[int])

@@ -71,10 +71,11 @@ class VectorIndexer:
         )
 
     def run_maintenance_step(self) -> bool:
-        """Do one bounded unit of index maintenance. Return False if there was nothing to do.
+        """Do one bounded step of building, updating or dropping a vector index. Return False if there was none.
 
-        Only reads may run before the commit. vec1 buffers new entries and writes them at the next savepoint or
-        commit. If that write fails at a savepoint, vec1 frees the buffer twice and the process crashes.
+        The caller must not write between this call and the commit. The vec1 extension writes its buffered
+        entries at the next savepoint or commit. If that fails at a savepoint, vec1 frees the buffer twice and
+        the process crashes.
         """
         builds = catalog.read_index_builds(self._connection)
         if (obsolete := next((one for one in builds if _is_build_obsolete(one, builds)), None)) is not None:
@@ -83,7 +84,8 @@ class VectorIndexer:
             self._recreate_outdated_triggers(outdated, builds)
         elif waiting := catalog.read_index_requests(self._connection, limit=1):
             self._execute_sql(
-                f"DELETE FROM {INDEX_DDL_REQUESTS_TABLE} WHERE rowid = (SELECT min(rowid) FROM {INDEX_DDL_REQUESTS_TABLE})"
+                f"DELETE FROM {INDEX_DDL_REQUESTS_TABLE} "
+                f"WHERE rowid = (SELECT min(rowid) FROM {INDEX_DDL_REQUESTS_TABLE})"
             )
             if waiting[0] is not None:
                 self._columns_with_rebuilt_index.discard(case_folded_column_key(waiting[0]))
@@ -225,9 +227,9 @@ class VectorIndexer:
         self._read_errors_by_build_id[build.id] = f"vec1 cannot use the index: {error}"
 
     def _rebuild_unreadable_index(self, build: IndexBuild) -> None:
-        """Rebuild an unreadable index from its trained model and the table.
+        """Rebuild a vector index that the vec1 extension cannot read, from its trained model and the table.
 
-        If an earlier rebuild failed, fall back to exact search.
+        If it has been rebuilt before, drop the model instead, so that searches scan every row.
         """
         request, problem = (
             catalog.index_request_from_build(self._connection, build),

@@ -41,9 +41,9 @@ def index_removal_statements(build: IndexBuild) -> Iterator[str]:
 
 
 def has_user_trigger_firing_first(connection: Connection, build: IndexBuild) -> bool:
-    """Return whether a user's trigger runs before the vector index's triggers. SQLite runs the newest trigger first.
+    """Return whether a user's trigger fires before the vector index's. SQLite fires the newest first.
 
-    Such a trigger can end the work on a row with `RAISE(IGNORE)` or a failure, although the row stays.
+    With `RAISE(IGNORE)` or a failure, such a trigger can skip the index's triggers for a row that stays.
     """
     return bool(
         list(
@@ -106,11 +106,11 @@ def _mark_rows_for_reindexing_sql(build: IndexBuild, select: str) -> str:
 
 
 def _unique_conflict_triggers_sql(connection: Connection, build: IndexBuild) -> Iterator[str]:
-    """Yield SQL for the triggers that mark a row for reindexing when a new row conflicts with it.
+    """Yield SQL for the triggers that mark a row for reindexing when a new row has the same unique key.
 
     They are needed because REPLACE fires no delete trigger.
 
-    Only the table's own constraints count. If a separate unique index were dropped, each write would scan the table.
+    Keys from CREATE UNIQUE INDEX are left out: if that index were dropped, each write would scan the table.
     """
     constraints: dict[object, list[str]] = {}
     columns: dict[str, None] = {}

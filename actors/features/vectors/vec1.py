@@ -124,7 +124,10 @@ def describe_invalid_trained_model(model: bytes, metric: str, dimensions: int) -
         return "the model is truncated"
     version, flags, elements, codebooks, buckets, distance = _TRAINED_MODEL_HEADER_STRUCT.unpack_from(model)
     if version != _TRAINED_MODEL_FORMAT_VERSION:
-        return f"the model has vec1's format {version}, but this release of raylite reads format {_TRAINED_MODEL_FORMAT_VERSION}"
+        return (
+            f"the model has vec1's format {version}, "
+            f"but this release of raylite reads format {_TRAINED_MODEL_FORMAT_VERSION}"
+        )
     if (flags, elements, distance) != (_REQUIRED_MODEL_FLAGS, dimensions, _DISTANCE_METRIC_CODES[metric]):
         return "the model was not trained for this index"
     if not (

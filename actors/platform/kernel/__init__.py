@@ -19,7 +19,7 @@ class Kernel(Protocol):
     HAS_STRONG_MEMORY_ORDER: bool
 
     def raise_open_file_limit(self) -> None:
-        """Change the process defaults that are too restrictive for raylite, such as the limit on open files."""
+        """Raise this process's limit on open files, on systems whose default is too low for raylite."""
 
     def boot_id(self) -> str:
         """Return an id that changes when the machine restarts."""
@@ -34,13 +34,16 @@ class Kernel(Protocol):
         """Extend a file to at least `offset + size` bytes, and reserve disk blocks for the new part."""
 
     def wait_for_descriptor_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
-        """Wait until a descriptor can be read or written. Return False after `seconds`."""
+        """Return whether a descriptor becomes readable (with `writing`, writable) within `seconds`."""
 
     def listen_on_unix_socket(self, name: str) -> socket.socket | None:
         """Return a Unix socket bound to `name`, or None if that is unsupported or the name is taken."""
 
     def connect_to_unix_socket(self, name: str) -> socket.socket | None:
-        """Connect to this user's Unix socket `name`. Return None if the caller must use TCP."""
+        """Connect to the Unix socket `name`, if a process of the same OS user listens on it.
+
+        Otherwise return None, and the caller must use TCP.
+        """
 
     def set_tcp_ack_timeout(self, connected: socket.socket, seconds: int) -> None:
         """Make a TCP connection fail once the peer has acknowledged nothing for about `seconds`."""

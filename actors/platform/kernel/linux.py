@@ -21,7 +21,7 @@ _MAX_THREAD_NAME_BYTES = 15
 
 
 def raise_open_file_limit() -> None:
-    """Do nothing, because the process defaults of Linux suit raylite."""
+    """Do nothing. On Linux, this module leaves the limit on open files unchanged."""
 
 
 def boot_id() -> str:
@@ -45,7 +45,10 @@ def preallocate_file(descriptor: int, offset: int, size: int) -> None:
 
 
 def wait_for_descriptor_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
-    """Return whether the descriptor becomes ready within `seconds`. This uses `poll`, which accepts any descriptor."""
+    """Return whether a descriptor becomes readable (with `writing`, writable) within `seconds`.
+
+    This uses `poll`, which accepts any descriptor.
+    """
     poller = select.poll()
     poller.register(descriptor, select.POLLOUT if writing else select.POLLIN)
     return bool(poller.poll(seconds * 1000))
@@ -100,14 +103,17 @@ def limit_address_space_growth(extra_bytes: int) -> bool:
 
 
 def inherit_oom_score() -> None:
-    """Copy the parent's `oom_score_adj`. Linux lets any process undo an increase made without privileges."""
+    """Set this process's `oom_score_adj` to its parent's, so that the OOM killer treats both alike.
+
+    This needs no privileges: Linux lets any process undo an increase that was made without them.
+    """
     with contextlib.suppress(OSError):
         score = Path(f"/proc/{os.getppid()}/oom_score_adj").read_text()
         Path("/proc/self/oom_score_adj").write_text(score)
 
 
 def release_free_heap_pages() -> None:
-    """Call glibc's `malloc_trim`. Other C libraries release memory without it."""
+    """Return free heap pages to the kernel with glibc's `malloc_trim`. Other C libraries do so by themselves."""
     import ctypes  # noqa: PLC0415 - child processes import this module, and must start quickly
 
     if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):

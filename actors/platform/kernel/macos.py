@@ -73,10 +73,10 @@ def boot_id() -> str:
 
 
 def sync(descriptor: int) -> None:
-    """Flush a file or a directory, and then the drive's cache, which `fsync` leaves alone.
+    """Make a file or directory durable with `F_FULLFSYNC`, which unlike `fsync` flushes the drive's cache.
 
-    Only a file system without `F_FULLFSYNC` gets `fsync`. After an I/O error, a second call could succeed although
-    the data is lost.
+    Fall back to `fsync` only if the file system lacks `F_FULLFSYNC`. An I/O error is never retried, because
+    a second call could succeed although the data is lost.
     """
     while True:
         try:
@@ -96,7 +96,7 @@ def sync_data(descriptor: int) -> None:
 
 
 def preallocate_file(descriptor: int, offset: int, size: int) -> None:
-    """Reserve disk blocks from the end of a file to the end of a range, and extend the file over them."""
+    """Extend a file to at least `offset + size` bytes, and reserve disk blocks for the new part."""
     start, end = os.fstat(descriptor).st_size, offset + size
     if start >= end:
         return
@@ -114,7 +114,7 @@ def preallocate_file(descriptor: int, offset: int, size: int) -> None:
 
 
 def wait_for_descriptor_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
-    """Return whether the descriptor becomes ready within `seconds`.
+    """Return whether a descriptor becomes readable (with `writing`, writable) within `seconds`.
 
     This uses `select` where possible, because `poll` rejects terminals and misses the end of a named pipe.
     """

@@ -52,7 +52,7 @@ class AwakeDatabases:
                 self._actor_names_by_host.setdefault(host, {})[actor] = None
 
     def find_by_id(self, database_id: str) -> DatabaseEntry | None:
-        """Return the awake database with this id."""
+        """Return the catalogue entry of the database with this id, or None if it is unknown or hibernating."""
         return self.entries_by_name.get(self._names_by_id.get(database_id, ""))
 
     def host_of(self, actor: str) -> str:
@@ -99,7 +99,10 @@ class AwakeDatabases:
 
 
 def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryConfig:
-    """Return the configuration of a database's primary."""
+    """Return the configuration of a database's primary.
+
+    `lock_seconds` is how long the primary may wait for its predecessor to unlock the database's directory.
+    """
     assert entry.members is not None, "a database without members has no primary"
     directory = primary_or_replica_directory(entry.database_id, "primary")
     return PrimaryConfig(entry.database_id, entry.name, entry.members, entry.region, directory, lock_seconds)

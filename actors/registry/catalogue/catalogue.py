@@ -46,7 +46,12 @@ CatalogueQueryRunner = Callable[[Query], Awaitable[Answer | Failure]]
 
 
 class Tombstone(msgspec.Struct, frozen=True):
-    """The record of a deleted database. `members` is None if unknown. `deleted_us` is Unix time in microseconds."""
+    """The record of a deleted database, which is kept until its data has been removed.
+
+    Attributes:
+        members: The followers that held its log, or None if they are unknown.
+        deleted_us: The Unix time of the deletion, in microseconds.
+    """
 
     database_id: str
     members: Members | None
@@ -71,7 +76,10 @@ _COLUMNS_KEPT_FOR_UNDELETE = ", ".join(DeletedDatabase.__struct_fields__[:-1])
 
 
 class Catalogue:
-    """The tables of databases and tombstones. A write is durable when its method returns."""
+    """Reads and writes the registry's SQL tables of existing and deleted databases.
+
+    A write is durable when its method returns.
+    """
 
     def __init__(self, database_id: str, run_query: CatalogueQueryRunner) -> None:
         self._catalogue_database_id, self._run_query = database_id, run_query
@@ -145,7 +153,10 @@ class Catalogue:
         )
 
     async def record_members(self, database_id: str, members: Members) -> None:
-        """Store a database's members if it is active. Otherwise do nothing: the update comes from a deposed primary."""
+        """Store which followers hold an active database's log.
+
+        Do nothing if the database is not active, because the update then comes from a deposed primary.
+        """
         update = "UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND state = 'active'"
         await self.run(update, _encode_members(members), database_id)
 
@@ -155,7 +166,10 @@ class Catalogue:
         return _decode_database_entry(rows[0]) if rows else None
 
     async def get_by_id_or_name(self, key: str) -> DatabaseEntry:
-        """Return the database with this id, former id or name, in that order. Raises `DatabaseNotFound`."""
+        """Return the catalogue entry that matches `key`, or raise `DatabaseNotFound`.
+
+        `key` is tried as an id, then as the id that an undeleted database had before, and then as a name.
+        """
         database_id = (
             "coalesce((SELECT id FROM databases WHERE id = ?1),"
             " (SELECT became FROM former JOIN databases ON databases.id = became WHERE former.id = ?1),"
@@ -282,9 +296,9 @@ class Catalogue:
         await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
     async def find_last_deleted_database(self, name: str) -> DeletedDatabase | None:
-        """Return the deleted database with this id, or the last one deleted under this name.
+        """Return the most recently deleted database whose name or id is `name`, or None.
 
-        Skip restored databases.
+        Databases that have been undeleted since are skipped.
         """
         rows = await self.run(
             f"SELECT {_COLUMNS_KEPT_FOR_UNDELETE}, id, members, deleted_us FROM former JOIN deleted USING (id) "
@@ -324,7 +338,7 @@ class Catalogue:
         )
 
     async def has_recorded_system_rebuild(self, system_id: str) -> bool:
-        """Return whether the catalogue already holds the recovery points of this system's rebuild from cold storage."""
+        """Return whether the catalogue has already recorded that this system was rebuilt from cold storage."""
         return bool(await self.run("SELECT id FROM systems WHERE id = ?", system_id))
 
     async def record_system_rebuild(self, system_id: str, rebuilt: Mapping[str, RecoveryPoint]) -> None:

@@ -54,7 +54,10 @@ class DatabaseEntryStore:
         return bool(self._locks_by_name)
 
     def find_active_database(self, name: str) -> DatabaseEntry | None:
-        """Return the database if it is known to be active. This needs no lock."""
+        """Return the in-memory catalogue entry of a database in the state ACTIVE. This needs no lock.
+
+        Return None for any other database, or if a write with an unknown outcome may have changed the entry.
+        """
         entry = self.awake_databases.entries_by_name.get(name)
         return (
             entry
@@ -101,7 +104,10 @@ class DatabaseEntryStore:
             yield await self.get(entry.name, entry.database_id)
 
     async def record_members(self, database_id: str, members: Members) -> None:
-        """Store the members that a primary reports. This needs no lock, because the members are only a hint."""
+        """Store which followers hold a database's log, as its primary reports them.
+
+        This needs no lock, because the record only tells the next primary whom to contact first.
+        """
         entry = self.awake_databases.find_by_id(database_id)
         if entry is not None and entry.members == members:
             return

@@ -70,9 +70,10 @@ _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number
 
 
 async def migrate(run: RunStatements, migrations: Sequence[Sequence[str]] = MIGRATIONS) -> None:
-    """Apply the migrations that the catalogue lacks. Write nothing if it is current, so that a full disk can be read.
+    """Apply the schema migrations that the catalogue lacks.
 
-    The migrations commit in one transaction with their numbers. A crash leaves all of them or none, and the primary key
+    If it lacks none, nothing is written, so that the catalogue can be opened on a full disk. The migrations
+    commit in one transaction with their numbers. A crash leaves all of them or none, and the primary key
     rejects a second attempt after an unknown outcome.
 
     Raises:

@@ -96,7 +96,7 @@ class DrainCoordinator:
         await self._advance_drains_if_due()
 
     async def status(self, node: str) -> DrainStatus | None:
-        """Return the progress of a node's drain, or None. See `Registry.drain_status`."""
+        """Return the progress of a node's drain, or None for a live node that is not draining."""
         await self._advance_drains_if_due()
         if node in self._drain_status_by_node:
             return self._drain_status_by_node[node]
@@ -225,7 +225,10 @@ class DrainCoordinator:
         return {name: node for name, node in found.items() if node in nodes}
 
     async def _stop_followers(self, followers: Collection[str], running: Collection[str]) -> None:
-        """Stop followers that are members of no database. Their journals stay on the node's disk."""
+        """Retire followers that no database uses any more, and kill those of them that are in `running`.
+
+        Their log files stay on the node's disk.
+        """
         if running:
             await self._cluster.store_registry_members(self._catalogue_primary.members)
         self._node_surveyor.drained_followers.update(followers)

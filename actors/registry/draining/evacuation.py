@@ -47,14 +47,16 @@ _MAX_CONCURRENT_DEDICATED_MOVES: Final = 2 * limits.MAX_DBS_WOKEN_FOR_REPAIR_PER
 
 
 class NodeEvacuator:
-    """Moves actors off draining nodes, with one task for each actor. The next `start_next_actor_moves` retries a failed move.
+    """Moves actors off draining nodes, with one task for each actor.
 
-    The routing actor moves first, because it then replaces the registry. The registry is next: without it, nothing
-    could fail over when the node ends. Primaries and hosts follow, then replicas, and gateways last.
+    The routing actor moves first, because it then replaces the registry. The registry is next: without it,
+    nothing could fail over when the node ends. Primaries and host actors follow, then replicas, and HTTP
+    gateways last. The next `start_next_actor_moves` retries a failed move.
 
     Attributes:
         move_errors_by_actor: Why the last attempt failed, by actor.
-        primary_moves_done_event: Set while no move runs that the databases' availability depends on.
+        primary_moves_done_event: Set unless a primary, a host actor, the registry or the routing actor is
+            moving. The databases' availability depends on those moves.
     """
 
     def __init__(
@@ -114,9 +116,9 @@ class NodeEvacuator:
         self._is_flushing_to_cold_storage = False
 
     def start_next_actor_moves(self, actors: Mapping[str, str], moved: Callable[[], None]) -> None:
-        """Start to move the next group of actors off the draining nodes.
+        """Start to move the actors that are next in the evacuation order, and retry the moves that failed.
 
-        `actors` maps each actor that must move to its current node.
+        `actors` maps each actor that must move to its current node. `moved` is called after each attempt.
         """
         self.move_errors_by_actor = {
             actor: why for actor, why in self.move_errors_by_actor.items() if actor in actors

@@ -110,9 +110,9 @@ class DrainingFollowerReplacer:
         self._spare_followers_already_probed = {*names}
 
     async def _replace_in_all_databases(self) -> None:
-        """Replace the followers in every database.
+        """Replace the draining nodes' followers in every database.
 
-        The catalogue and the awake databases come first, because only they have writes that are not uploaded.
+        The catalogue and the awake databases come first, because only they have writes that cold storage lacks.
         """
         failure: Error | None = None
         awake = [

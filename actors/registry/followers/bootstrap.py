@@ -26,9 +26,9 @@ _BOOTSTRAPPED_LOG_CACHE_SIZE = 4096
 
 
 class LogBootstrapper:
-    """Bootstraps a database's log: followers first join the database, and then create the log.
+    """Chooses the followers for a new or recovered database, and creates the database's log on them.
 
-    Both steps are idempotent.
+    Each follower first joins the database as a member, and then creates the log. Both steps are idempotent.
     """
 
     def __init__(self, followers: FollowerClient, surveyor: NodeSurveyor, regions: Regions) -> None:
@@ -84,11 +84,10 @@ class LogBootstrapper:
     async def choose_replacement_follower(
         self, database_id: str, near: str, beside: Sequence[str], without: Sequence[str]
     ) -> str:
-        """Choose a follower to replace a member, preferably close to the region `near`.
+        """Return a follower to replace a database's member, preferably close to the region `near`, or "".
 
-        See `InternalRegistryMethods.choose_replacement_follower`.
-
-        If every follower is a member already, start a follower on an unused node.
+        `beside` names the followers that stay, and `without` those that must not be chosen. If that excludes
+        every follower, one is first started on an unused node.
         """
         excluded = {*beside, *without}
         if all(
@@ -166,7 +165,10 @@ class LogBootstrapper:
 
 
 def log_start_after_fork_or_recovery(entry: DatabaseEntry, members: Members) -> LogBase | None:
-    """Return where the log of a fork or a recovered database begins. Cold storage has the earlier entries."""
+    """Return where the log of a fork or a recovered database begins, or None for any other database.
+
+    Cold storage has the earlier entries.
+    """
     if entry.last_recovery is not None:
         return log_start_after_recovery(entry.last_recovery, members)
     if entry.fork_origin is None:

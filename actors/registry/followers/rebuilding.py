@@ -76,7 +76,10 @@ class DatabaseRebuilder:
         self._recovery_points: dict[str, RecoveryPoint] = {}
 
     async def run(self) -> None:
-        """Record the recovery points of all databases, once per rebuilt system. Retry while cold storage fails."""
+        """After the whole system was rebuilt from cold storage, record each database's last recovered log entry.
+
+        Do nothing if there was no rebuild, or if it is recorded already. Retry while cold storage fails.
+        """
         system_id = self._settings.system_id
         while (
             self._catalogue_recovery_point is not None
@@ -151,9 +154,10 @@ class DatabaseRebuilder:
     async def inspect_surviving_logs(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
     ) -> SurvivingFollowerLogs:
-        """Ask the followers which logs they still hold of a database.
+        """Return the state of the logs that followers still hold of a database that has lost its quorum.
 
-        Raise `NotAllowed` unless the database has certainly lost its quorum.
+        `present` names the followers on live nodes, and `gone` those that the operator has declared lost.
+        Raise `NotAllowed` unless the quorum is certainly lost.
         """
         recorded = entry.members.all_members if entry.members else ()
         asked = sorted({*present, *(one.follower for one in recorded)}.difference(gone))
@@ -179,8 +183,9 @@ class DatabaseRebuilder:
     ) -> None:
         """Raise `NotAllowed` if a quorum has the log, or if an unresponsive follower may have acknowledged writes.
 
-        The followers of a new database hold it before they know its members. The members in the catalogue are checked
-        too, because `members` may come from the log of a follower that was replaced.
+        Followers in `gone`, which the operator has declared lost, are not asked. A follower that has joined a
+        new database counts as having its log, even before it knows the membership. The catalogue's members are
+        checked too, because `members` may come from the log of a follower that was replaced.
         """
         recorded = entry.members.all_members if entry.members else ()
         asked = [one for one in dict.fromkeys((*recorded, *members.all_members)) if one.follower not in gone]
@@ -259,7 +264,9 @@ class DatabaseRebuilder:
         return found
 
     async def upload_recovery_epoch_start(self, entry: DatabaseEntry) -> None:
-        """Write the base of a recovered database's new log to cold storage. Call this before followers join.
+        """Upload to cold storage the entry with which a recovered database's new log starts.
+
+        Call this before new followers join the database. It does nothing if the database was never recovered.
 
         Raises:
             Corrupt: The database cannot be rebuilt.

@@ -92,9 +92,9 @@ class NodeSurveyor:
 
     @property
     def has_scanned_disks(self) -> bool:
-        """Whether the nodes' disks have been scanned, so that `follower_locations` is known to be current.
+        """Whether the nodes' disks have been scanned for followers' logs, so that `follower_locations` is current.
 
-        A restarted registry begins with the locations that were passed to its first process.
+        Until then, a restarted registry knows only the locations in its original constructor arguments.
         """
         return bool(self._simulated_regions) or self._was_node_draining_at_last_scan is not None
 

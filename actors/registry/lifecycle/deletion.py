@@ -18,7 +18,10 @@ from raylite.policies.errors import DatabaseNotFound, Error
 
 
 class DatabaseDeleter:
-    """Turns databases into tombstones. `FollowerDataRemover` and `ColdStorageRemover` then remove their data."""
+    """Deletes databases: replaces their catalogue entries with tombstones, and stops their actors.
+
+    `FollowerDataRemover` and `ColdStorageRemover` remove their data later.
+    """
 
     def __init__(
         self,

@@ -72,7 +72,10 @@ class Hibernator:
     async def hibernate(
         self, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool, is_evicted: bool = False
     ) -> bool:
-        """Hibernate a database if all its actors have been idle for `idle_seconds`. Return True on success.
+        """Stop a database's actors if all have been idle for `idle_seconds`. Return whether it hibernated.
+
+        With `compacts`, the followers compact their logs at once. `is_evicted` means that the database
+        hibernates early, to make room in a full host actor.
 
         Raises:
             Unreachable: Ray's head node does not respond, so no actor could be started to wake the database.

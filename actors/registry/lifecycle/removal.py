@@ -49,9 +49,9 @@ class FollowerDataRemover:
         self._followers_that_confirmed_drop: dict[tuple[str, bool], set[str]] = {}
 
     async def run(self, present: Collection[str], now_us: int) -> None:
-        """Ask the `present` followers to drop the deleted databases, if any are pending.
+        """Ask the followers on live nodes (`present`) to drop the data of deleted databases, if any is left.
 
-        Raises the catalogue's errors.
+        `now_us` is the Unix time in microseconds. Raises an `Error` if a catalogue query fails.
         """
         if not self.may_have_databases_to_drop:
             return
@@ -181,7 +181,9 @@ class ColdStorageRemover:
         self.last_error_message = "; ".join(one for one in problems if one)
 
     async def fork_deleted_database(self, former: DeletedDatabase, fork_id: str) -> Fork:
-        """Fork the last state of a deleted database into the archive of `fork_id`. The store's errors propagate.
+        """Create the archive of a new database, `fork_id`, from a deleted database's last state in cold storage.
+
+        Return a record of that origin. The errors of cold storage propagate.
 
         Raises:
             NotAllowed: Cold storage has no data of the database.

@@ -40,9 +40,10 @@ class DatabaseWaker:
         self._wake_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
 
     async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
-        """Wake a hibernating database and return its catalogue entry.
+        """Start a hibernating database's primary, and return its catalogue entry. See `Registry.wake`.
 
-        With `briefly`, the database will soon hibernate again, so it takes no dedicated slot. See `Registry.wake`.
+        With `briefly`, the database will soon hibernate again, so automatic placement puts it in a shared host
+        actor instead of starting processes for it.
         """
         if name not in self._pending_wakes_by_name:
             entry, instance = (
@@ -65,9 +66,9 @@ class DatabaseWaker:
                 if isinstance(outcome, Error):
                     raise outcome
                 awaited = "other databases"
-                while (
+                while (  # noqa: ASYNC110
                     instance := self._reconciler.find_tracked_primary_actor(name)
-                ) and not instance.is_started:  # noqa: ASYNC110
+                ) and not instance.is_started:
                     await asyncio.sleep(_PRIMARY_START_POLL_SECONDS)
         except TimeoutError:
             raise Unreachable(

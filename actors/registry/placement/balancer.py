@@ -79,7 +79,10 @@ class PlacementBalancer:
             self._spawn_task(self._replace_stuck_host(host, report.stuck_actors))
 
     async def run(self) -> None:
-        """Move databases between hosts and dedicated actors as their load and placement require, until cancelled."""
+        """Move databases between shared host actors and actors of their own, until cancelled.
+
+        Each database's `PlacementMode` decides where it runs. In automatic mode, its query rate decides.
+        """
         self._pending_placement_checks |= dict.fromkeys(
             self._databases.awake_databases.entries_by_name
         )  # the system's placement may have changed
@@ -179,7 +182,7 @@ class PlacementBalancer:
         return self._placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
     async def _measure_dedicated_query_rates(self) -> dict[str, float]:
-        """Measure the queries per second of the dedicated databases that may be moved to a shared host."""
+        """Return the queries per second of each database that has its own actors and may move into a host actor."""
         awake = self._databases.awake_databases
         entries = [
             awake.entries_by_name[name]

@@ -36,7 +36,10 @@ _MAX_CONCURRENT_EVACUATIONS: Final = 16
 
 
 class DatabaseMover:
-    """Moves a database's actors between processes. If a method raises an `Error`, the reconciler cleans up."""
+    """Moves a database's primary and replicas between processes.
+
+    If a move fails with an `Error`, `DatabaseActorReconciler` makes the actors match the catalogue again.
+    """
 
     def __init__(
         self,
@@ -137,7 +140,10 @@ class DatabaseMover:
                 await self._reconciler.reconcile(name)
 
     async def relocate_dedicated_actor(self, actor: str, source: str, node: str = "") -> None:
-        """Move a dedicated actor off the node `source`, and wait until it is up. A primary prefers `node`."""
+        """Move a primary or replica that has its own process off the node `source`, and wait until it is up.
+
+        For a primary, `node` is the preferred destination.
+        """
         name = database_of_actor(actor)
         async with self._databases.lock_database_name(name):
             entry = self._databases.find_active_database(name)

@@ -143,10 +143,10 @@ class DatabaseActorReconciler:
         )
 
     def has_host_applied_full_assignments(self, entry: DatabaseEntry) -> bool:
-        """Return whether the host actor of a database's primary has applied this registry's full assignments.
+        """Return whether the host actor of a database's primary is in step with this registry.
 
-        Until then, that list of primaries and replicas to run may still restart the primary. The result is
-        True for a database with dedicated actors.
+        A new registry sends each host actor the complete list of primaries and replicas to run. Until it is
+        applied, that list may still restart the primary. The result is True for a primary with its own process.
         """
         return (
             not entry.primary_host_actor
@@ -193,9 +193,10 @@ class DatabaseActorReconciler:
         self.schedule_reconcile(name)
 
     async def start_standby_primary(self, entry: DatabaseEntry, node: str) -> None:
-        """Start a dedicated primary that waits until the hosted primary releases the database's directory.
+        """Start a primary in its own process, to take over from the database's primary in a host actor.
 
-        The next `reconcile` keeps or stops the new primary.
+        It waits until the old primary unlocks the database's directory. The next `reconcile` keeps it if the
+        catalogue has recorded the move, and otherwise stops it.
         """
         instance = TrackedDatabaseActor(primary_name(entry.name), "", entry.database_id)
         self._tracked_actors_by_database.setdefault(entry.name, []).append(instance)
@@ -205,7 +206,10 @@ class DatabaseActorReconciler:
         instance.is_started = True
 
     async def relocate_dedicated_actor(self, entry: DatabaseEntry, actor: str, avoid: str, node: str) -> None:
-        """Stop a dedicated primary or replica, and start it off the node `avoid`. A primary prefers `node`."""
+        """Restart a primary or replica that has its own process on a node other than `avoid`.
+
+        For a primary, `node` is the preferred destination.
+        """
         try:
             if actor == primary_name(entry.name):
                 await self._stop_actor(TrackedDatabaseActor(actor, "", ""), gracefully=True)
@@ -340,9 +344,9 @@ class DatabaseActorReconciler:
         instance.is_started = True
 
     async def _start_dedicated_actor(self, entry: DatabaseEntry, actor: str) -> bool:
-        """Start a dedicated actor.
+        """Start a primary or replica as a Ray actor of its own, and return True.
 
-        Return False if it must wait in the start queue, which reconciles its database later.
+        If too many actors are starting, queue it and return False. Its database is reconciled again later.
         """
         max_starts = sum(
             max(CONCURRENT_STARTS_PER_NODE, node.cpus)
@@ -420,9 +424,9 @@ def entry_with_added_replica_regions(entry: DatabaseEntry, regions: Iterable[str
 
 
 def has_always_on_replicas(entry: DatabaseEntry) -> bool:
-    """Return whether a database's replicas always run while it is awake, instead of starting on demand.
+    """Return whether a database's replicas always run while it is awake, even in shared host actors.
 
-    Static replicas do so even in shared host actors.
+    Other replicas in host actors start on demand.
     """
     return ReplicationSetting.parse(entry.replication).mode is ReplicationMode.STATIC
 

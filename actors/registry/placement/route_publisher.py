@@ -22,7 +22,10 @@ _ROUTE_UPDATE_COALESCE_SECONDS: Final = 0.1
 
 
 class RoutePublisher:
-    """Publishes changed routes in the background. The routing actor gets the whole table if it missed a change."""
+    """Tells the routing actor, in the background, where each active database's primary and replicas run.
+
+    Only the changed routes are sent. The routing actor gets the whole table if it missed a change.
+    """
 
     def __init__(
         self,

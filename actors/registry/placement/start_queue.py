@@ -38,9 +38,9 @@ class ActorStartQueue:
         self._starting_actors: dict[str, object] = {}
 
     def try_acquire_start_slot(self, actor: str, max_starts: int) -> bool:
-        """Take one of `max_starts` slots for starting an actor. If it must wait, queue it and return False.
+        """Take one of `max_starts` slots for starting an actor, and return whether the actor got one.
 
-        After True, call `release_slot_when_up` or `remove`.
+        An actor without a slot is queued. Free a slot with `release_slot_when_up` or `remove`.
         """
         self._max_concurrent_starts, self._waiting_actors[actor] = max_starts, None
         if actor not in self._actors_allowed_to_start():

@@ -107,9 +107,9 @@ class FollowerLogAudit:
 
     @property
     def follower_sets_holding_logs(self) -> set[frozenset[str]]:
-        """The distinct sets of followers that hold a database's log, as of each database's last check.
+        """For each database, the set of followers that held its log at the last check. Equal sets appear once.
 
-        An unresponsive member is assumed to hold the log.
+        An unresponsive follower is assumed to still hold its logs.
         """
         return self._follower_sets_seen_last_pass | self._follower_sets_seen_this_pass
 
@@ -170,9 +170,10 @@ class FollowerLogAudit:
                 self._follower_sets_seen_this_pass.add(frozenset(held))
 
     async def audit_next_page(self) -> bool:
-        """Check the logs of the next page of databases, and repair first the databases that have lost the most logs.
+        """Check that followers hold the logs of the next page of databases, and repair the hibernating ones.
 
-        Return False if time ran out before all repairs had started.
+        Databases that have lost the most copies of their log are repaired first. Return False if time ran out
+        before all repairs had started. The next call then checks the same page.
         """
         entries = await self._fetch_catalogue_page(self._last_audited_database_name, DATABASES_PER_AUDIT_PAGE)
         found, now = await find_missing_logs(self._send_check_logs_request, entries), self._clock()

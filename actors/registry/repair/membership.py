@@ -25,7 +25,7 @@ _MAX_CONCURRENT_LOG_BOOTSTRAPS: Final = 8
 
 
 class MembershipRepair:
-    """Restores lost logs and replaces lost followers through a database's primary, so that it keeps five followers."""
+    """Keeps a database's log on five followers, by having its primary restore or replace lost copies."""
 
     def __init__(
         self,
@@ -41,9 +41,9 @@ class MembershipRepair:
         self._bootstrapping_database_ids: set[str] = set()
 
     async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
-        """Return whether a follower has certainly left a database.
+        """Return whether a follower is certainly no longer in a database's Raft group.
 
-        Raises an `Error` if the primary does not respond.
+        Raises an `Error` if the database's primary must be asked and does not respond.
         """
         recorded = member_follower_names(entry.members)
         if entry.is_hibernating or (
@@ -60,9 +60,10 @@ class MembershipRepair:
         return bool(members) and follower not in members
 
     def recreate_missing_follower_logs(self, entry: DatabaseEntry) -> None:
-        """Create a hosted database's log on its followers again, because a follower without it cannot vote.
+        """Create a database's log, in the background, on those of its followers that lack it and so cannot vote.
 
-        This runs for a few databases at a time, so that a flood of failure reports causes little work.
+        Do nothing if this is already under way for this database or for too many others, so that a flood of
+        failure reports causes little work.
         """
         if (
             entry.database_id not in self._bootstrapping_database_ids
@@ -78,9 +79,10 @@ class MembershipRepair:
         self._bootstrapping_database_ids.discard(entry.database_id)
 
     async def repair(self, entry: DatabaseEntry, gone: str) -> None:
-        """Wake a database so that its primary restores a lost log, or replaces the follower `gone`.
+        """Wake a hibernating database, so that its primary restores the log of a follower that has lost it.
 
-        The database then hibernates again unless it is in use, because one lost disk can affect thousands.
+        `gone` names a lost follower to replace, or is "". The database then hibernates again unless it is in
+        use, because one lost disk can affect thousands of databases.
         """
         await self._database_waker.wake(entry.name)
         until, is_late = boottime() + limits.REHIBERNATE_AFTER_REPAIR_SECONDS, False

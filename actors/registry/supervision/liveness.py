@@ -54,7 +54,7 @@ class ActorFailure(NamedTuple):
 
     @property
     def is_node_lost(self) -> bool:
-        """Whether the replacement must start on another node."""
+        """Whether the failed actor's node is unreachable, so that its replacement must start on another node."""
         return self.cause is RestartCause.NODE_LOST
 
 
@@ -81,9 +81,10 @@ class FailureDetector:
     async def wait_for_failure_or_recovery(
         self, actor: str, works: Callable[[], Awaitable[object]]
     ) -> ActorFailure | None:
-        """Return how the actor has failed, or None as soon as `works` returns a true value.
+        """Wait until an unresponsive actor has failed or recovered. Return the failure, or None if it recovered.
 
-        `works` is called repeatedly. An `Error` from it counts as false.
+        The health check `works` is called repeatedly, and a true result means that the actor has recovered.
+        An `Error` from it counts as false.
 
         Raises:
             Unreachable: Ray's head does not respond, so no replacement could start.
@@ -147,9 +148,10 @@ class FailureDetector:
                 return ActorFailure(RestartCause.NODE_LOST if is_node_lost else RestartCause.HUNG, process)
 
     async def _probe_process(self, process: ActorProcessState) -> tuple[EventLoopHealth | None, bool]:
-        """Ask the followers on a process's node whether the process makes progress.
+        """Ask the follower actors on a process's node whether that process's event loop makes progress.
 
-        Return the progress, or None, and whether the node is lost: it does not respond, but another node does.
+        Return (health, is_node_lost). The health is None if no follower there responds. The node counts as
+        lost if its followers do not respond while a follower on another node does.
         """
         sites = self._get_follower_locations()
         local = [site.follower for site in sites if site.node == process.node]

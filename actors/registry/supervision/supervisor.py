@@ -173,7 +173,10 @@ async def detect_registry_failure(
     members: Members,
     inspect: FetchMemberLogStatus,
 ) -> ActorFailure | None:
-    """Return the registry's failure if its process hangs or is cut off and certainly has no lease, or else None."""
+    """Check whether an unresponsive registry actor must be replaced. Return its failure if so, or else None.
+
+    It must be replaced if it hangs or its node is unreachable, and its leader lease has certainly expired.
+    """
     failure = await detector.wait_for_failure_or_recovery(REGISTRY_ACTOR_NAME, responds)
     if failure is None or failure.cause is RestartCause.CRASH:  # its next caller starts it
         return None
@@ -204,5 +207,8 @@ async def has_primary_lease_expired(members: Members, inspect: FetchMemberLogSta
 
 
 def _follower_grants_no_lease(answer: object) -> bool:
-    """Return whether the follower's lease has expired, or the follower lacks the database."""
+    """Return whether a follower's reply shows that it grants the primary no leader lease.
+
+    That is so if the lease has expired, or the follower has no log of the database.
+    """
     return isinstance(answer, m.NoSuchLog) or (isinstance(answer, m.LogStatus) and answer.lease_seconds <= 0)

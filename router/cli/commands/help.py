@@ -34,9 +34,9 @@ class Command(click.Command):
     """A command whose help describes its arguments and ends with examples.
 
     Args:
-        examples: Shell lines, which are printed without wrapping. A line that starts with `#` is a comment.
-        glossaries: Definition lists by heading, such as the meaning of each output column. A function is called
-            only when the help is printed.
+        examples: Shell lines, which are printed without wrapping. A line starting with `#` is a comment.
+        glossaries: Terms and their meanings, such as the output columns, by heading. It can also be a
+            function that returns them, which is called only when the help is printed.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class Command(click.Command):
         self.glossaries = glossaries or {}
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the description, then the arguments."""
+        """Write the start of `--help`: the command's description, then that of each positional argument."""
         super().format_help_text(ctx, formatter)
         arguments = [parameter for parameter in self.params if isinstance(parameter, Argument)]
         _write_definition_list(
@@ -59,7 +59,7 @@ class Command(click.Command):
         )
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the definition lists, then the examples."""
+        """Write the end of `--help`: the lists of terms and their meanings, then the usage examples."""
         glossaries = self.glossaries() if callable(self.glossaries) else self.glossaries
         for heading, terms in glossaries.items():
             _write_definition_list(formatter, heading, terms)
@@ -99,7 +99,7 @@ class Group(Command, click.Group):
         return [name for names in self.command_names_by_heading.values() for name in names]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write one list for each section. The summaries of all sections start in the same column."""
+        """Write the subcommands under their `--help` headings, with all summaries aligned in one column."""
         width = max(map(len, self.commands))
         for heading, names in self.command_names_by_heading.items():
             rows = {name.ljust(width): self.commands[name].get_short_help_str(sys.maxsize) for name in names}

@@ -18,7 +18,7 @@ _MAX_SUGGESTION_CANDIDATES: Final = 500
 
 @contextmanager
 def suggest_database_name_if_not_found() -> Generator[None]:
-    """Add the most similar existing name to the advice of a `DatabaseNotFound`."""
+    """If the `with` block raises `DatabaseNotFound`, add "Did you mean ...?" with the most similar name."""
     try:
         yield
     except DatabaseNotFound as error:

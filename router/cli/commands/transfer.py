@@ -25,7 +25,7 @@ from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE, OUTPUT_FILE_PARAM_TY
 from raylite.router.cli.printing import output
 from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format
 
-_TABULAR_FILE_FORMATS: Final = [one.value for one in Format]
+_TABLE_FILE_FORMATS: Final = [one.value for one in Format]
 _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
 
 
@@ -167,9 +167,10 @@ def _parse_column_types(
 @click.option(
     "--format",
     "kind",
-    type=click.Choice(_TABULAR_FILE_FORMATS, case_sensitive=False),
+    type=click.Choice(_TABLE_FILE_FORMATS, case_sensitive=False),
     metavar="FORMAT",
-    help=f"The format of a table file: {', '.join(_TABULAR_FILE_FORMATS)}.  [default: chosen by the extension or content]",
+    help=f"The format of a table file: {', '.join(_TABLE_FILE_FORMATS)}.  "
+    "[default: chosen by the extension or content]",
 )
 @click.option(
     "--type",

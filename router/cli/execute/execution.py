@@ -98,13 +98,16 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         self.printer.finish()
 
     def run_in_session(self, sql: str, constraint: str) -> None:
-        """Run one statement in a session, and print the session's bookmark."""
+        """Run one statement in a new session, and print its result and bookmark (the log position it saw).
+
+        `constraint` is a bookmark that the statement must see, or a session mode such as "first-primary".
+        """
         session = self._connect(list(islice(split(sql), 1))).with_session(constraint)
         self._run_statement(session.prepare(sql))
         self.printer.finish(session.bookmark)
 
     def run_time_travel_query(self, sql: str, moment: str) -> None:
-        """Run one statement on an earlier state of the database."""
+        """Run one statement on the database as it was at `moment`, which is a timestamp or bookmark."""
         with step_spinner(f"Finding an earlier state of {self.database_name}"):
             past = api.connect(self.database_name, region=self.region).at(moment)
         self._run_statement(past.prepare(sql))
@@ -117,7 +120,11 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         self.printer.add_result(result)
 
     def _connect(self, statements: Sequence[str]) -> Database:
-        """Connect to the database. Create it if allowed, unless the first statement would fail in an empty database."""
+        """Connect to the database, and create a missing one unless the user passed `--no-create`.
+
+        If the first statement would fail in an empty database, a missing database is not created, and
+        `DatabaseNotFound` is raised.
+        """
         reason = _compile_error_in_empty_database(statements) if self.create else ""
         try:
             return self.session.connect(

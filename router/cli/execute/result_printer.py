@@ -50,9 +50,9 @@ class ResultPrinter:
             )
 
     def finish(self, bookmark: str = "") -> None:
-        """Print the collected JSON results, or else a summary line.
+        """Print the collected results in JSON mode, or the counts of statements and changed rows in other modes.
 
-        Either includes the session's bookmark, if given.
+        `bookmark`, the log position that the statements saw, is also printed unless it is "".
         """
         if self.output_mode is None:
             output.print_json(

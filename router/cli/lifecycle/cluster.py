@@ -60,7 +60,7 @@ class RecoveredDatabase(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_rebuilt_database(cls, one: RebuiltDatabase) -> RecoveredDatabase:
-        """Convert the registry's record of a rebuilt database."""
+        """Convert the registry actor's recovery result for one database to the form that the CLI prints."""
         how = one.rebuilt
         time = format_time_us(how.time_us) if how.time_us else ""
         return cls(one.name, one.database_id, how.bookmark, time, how.problem)
@@ -73,7 +73,15 @@ class RecoveredDatabase(msgspec.Struct, frozen=True):
 
 
 class RecoveredSystem(msgspec.Struct, frozen=True):
-    """The result of a recovery. `unnamed` has the ids of databases in cold storage that the rebuilt catalogue lacks."""
+    """The result of rebuilding all databases from cold storage, as `raylite recover` prints it.
+
+    Attributes:
+        address: The address of the Ray cluster.
+        data: The path of the data directory.
+        databases: The point up to which each database was recovered.
+        unnamed: The ids of databases in cold storage that were not recovered, because the rebuilt
+            catalogue of databases does not list them.
+    """
 
     address: str
     data: str
@@ -121,7 +129,10 @@ def up(
     wan: bool,
     overrides: Mapping[str, float | str] | None = None,
 ) -> dict[str, object]:
-    """Start a cluster for a data directory unless one is running. With RAY_ADDRESS, only add raylite's actors to it."""
+    """Start raylite on a data directory unless it is running, and return the cluster's details to print.
+
+    raylite runs on the Ray cluster at RAY_ADDRESS if that is set, and otherwise on a new Ray head node.
+    """
     seconds = checked_hibernation_idle_seconds(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
     kept = retention_days_to_seconds(retention)
     options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
@@ -213,7 +224,8 @@ def recover(
 ) -> RecoveredSystem:
     """Start a raylite system as `raylite up` does, but rebuild its databases from cold storage alone.
 
-    Return the point up to which each database was recovered, even if the recovered system is already running.
+    Return the point up to which each database was recovered. If an earlier recovery has already started
+    the system, return that recovery's result.
     """
     path, kept = data_directory(data_dir), retention_days_to_seconds(retention)
 
@@ -252,13 +264,14 @@ def recover(
 
 
 def down(data_dir: Path | None) -> dict[str, object]:
-    """Upload all acknowledged writes to cold storage, then stop the processes that `up` started, and no others.
+    """Upload all acknowledged writes to cold storage, then stop only the processes that `up` started.
 
-    A Ray cluster that `up` only joined keeps running, and so do raylite's actors in it.
+    A Ray cluster that `up` only joined keeps running, and so do raylite's actors in it. Return the data
+    directory, the ids of the stopped processes and the upload's outcome, for printing.
 
     Raises:
         Error: The upload failed. The processes were stopped all the same.
-        Unreachable: A program runs the system in an embedded node.
+        Unreachable: A Python program is running raylite on a Ray node that the program started itself.
     """
     path = data_directory(data_dir)
     recorded = system.read_cluster_file(path)
@@ -281,9 +294,10 @@ def down(data_dir: Path | None) -> dict[str, object]:
 
 
 def _flush_to_cold_storage_before_stop(recorded: ClusterFile | None) -> UploadReport:
-    """Upload the latest writes to cold storage before a shutdown, and return a report of whether that succeeded.
+    """Upload the latest writes to cold storage before a shutdown, and return the upload's outcome.
 
-    The cluster is the head node that `up` started, or else RAY_ADDRESS, or else the cluster that `up` joined.
+    The upload runs on the first of these Ray clusters that exists: the one that `raylite up` started,
+    the one at RAY_ADDRESS, and the one that `raylite up` joined.
     """
     if recorded is not None and not recorded.starting and recorded.live_processes():
         if not recorded.is_joinable:
@@ -466,7 +480,10 @@ def stop_head(cluster: ClusterFile) -> list[int]:
 
 
 def remove_unused_temp_dir(temp_dir: str, seconds: float = 0.0) -> None:
-    """Remove a directory that `start_head` created, unless processes still use it after `seconds`."""
+    """Remove a Ray head node's temporary directory, after waiting up to `seconds` for its processes to exit.
+
+    The directory is kept if a process still uses it, or if its name shows that raylite did not create it.
+    """
     path = Path(temp_dir)
     if not path.name.startswith(RAY_TEMP_DIR_PREFIX):
         return

@@ -13,10 +13,12 @@ _BYTE_SIZE_PATTERN = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_BYTES_PER_UNIT)}
 
 
 def parse_overrides(assignments: Iterable[str], placement: str | None = None) -> dict[str, float | str]:
-    """Parse `NAME=VALUE` strings and the value of `--placement`. The last value of a name wins.
+    """Return the settings that `--set NAME=VALUE` and `--placement` give, by setting name.
+
+    If `--set` names a setting several times, the last value wins.
 
     Raises:
-        ParameterError: A value is invalid, or `--placement` contradicts `--set`.
+        ParameterError: A value is invalid, or `--placement` contradicts `--set placement=...`.
     """
     overrides: dict[str, float | str] = {}
     for assignment in assignments:

@@ -153,7 +153,10 @@ async def find_pending_migrations(database: AsyncDatabase, folder: Path) -> list
 async def select_pending_migrations(
     database: AsyncDatabase, found: Sequence[Migration]
 ) -> tuple[list[Migration], list[str]]:
-    """Return those of the given migrations that the database lacks, and a warning for each skipped file."""
+    """Return the migrations in `found` that the database has yet to apply, and a list of warnings.
+
+    Each warning names a file that is left out because it must not run, such as a down migration.
+    """
     applied = await _fetch_applied_names(database)
     names = {one.name for one in found}
     known = applied | names
@@ -208,10 +211,12 @@ def changed_file_warning(name: str, databases: str) -> str:
 async def apply(
     database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
 ) -> bool:
-    """Apply a migration in one transaction. Return False if another client applied it concurrently.
+    """Apply a migration in one transaction. Return True, or False if another client applied it first.
 
-    Raises the errors of an import, after which nothing was applied, or `OutcomeUnknown` if the result is in doubt.
-    Raises `ParameterError` if the file has no statements.
+    Raises:
+        ParameterError: The file has no statements.
+        OutcomeUnknown: The migration may or may not have been applied.
+        Error: Importing the SQL file failed for another reason, and nothing was applied.
     """
     with tempfile.TemporaryDirectory(prefix="raylite-migration-") as folder:
         staged = await asyncio.to_thread(
@@ -221,7 +226,10 @@ async def apply(
 
 
 def stage_migration_files(found: Sequence[Migration], folder: Path) -> list[Migration]:
-    """Validate migration files and copy them into `folder`, so that every database of a rollout gets the same SQL.
+    """Validate migration files, copy them into `folder`, and return the copies.
+
+    Each copy starts with SQL that records it as applied. With the copies, all databases get the same SQL
+    even if a file is edited meanwhile.
 
     Raises:
         ParameterError: A file cannot be read, or is not valid SQL text.
@@ -345,15 +353,16 @@ def _is_top_level_sql_file(name: str) -> bool:
 
 
 def _reason_to_skip_migration(name: str, known: frozenset[str], newest: str | None) -> str | None:
-    """Return the reason to skip a migration file that is not recorded as applied, or None if it should be applied.
+    """Return why a file that is not recorded as applied must not run, or None if it should be applied.
 
-    raylite 0.1, like wrangler by default, sees only plain `NAME.sql` files. A user may therefore have applied any other
-    file as a copy, or by hand.
+    Down migrations and misnamed files are skipped. A file such as `NAME/migration.sql` is also skipped if
+    `NAME.sql` is known or a later migration is applied. raylite 0.1, like wrangler by default, sees only
+    top-level `NAME.sql` files, so the user may have applied such a file as a copy or by hand.
 
     Args:
         name: The file's path relative to the migrations folder.
-        known: The names in the folder and in the database.
-        newest: The folder's last plain migration that the database has.
+        known: The names of all migration files and of all applied migrations.
+        newest: The last top-level `NAME.sql` file that the database has applied, or None.
     """
     if name.lower().endswith(_DOWN_MIGRATION_SUFFIX):
         base = name[: -len(_DOWN_MIGRATION_SUFFIX)]

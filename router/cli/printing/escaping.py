@@ -19,7 +19,7 @@ def escape(text: str) -> str:
 
 
 def escape_keeping_newlines(text: str) -> str:
-    """Escape like `escape`, but keep the line breaks."""
+    """Replace control characters other than line feeds with backslash escapes, for display in a terminal."""
     return _NON_NEWLINE_CONTROL_CHAR_REGEX.sub(_backslash_escape, text)
 
 

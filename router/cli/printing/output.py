@@ -61,7 +61,7 @@ def print_fields(facts: dict[str, object], *, as_json: bool) -> None:
 
 
 def label_for_json_key(key: str) -> str:
-    """Return the heading that people see for a JSON key."""
+    """Return a field's label in text output, given its key in `--json` output."""
     return _LABELS_BY_JSON_KEY.get(key, key.replace("_", " "))
 
 

@@ -54,7 +54,10 @@ stderr_console: Final = _PlainTextConsole(stderr=True)
 
 @contextmanager
 def step_spinner(title: str) -> Generator[Callable[[str], None]]:
-    """Show a spinner with the current step and the elapsed time. Yield a function that names the next step."""
+    """Show a spinner with `title` and the elapsed time while the `with` block runs.
+
+    Yield a function that takes a description of the current step, and shows it after the title.
+    """
     columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
     with Progress(
         *columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal
@@ -65,7 +68,10 @@ def step_spinner(title: str) -> Generator[Callable[[str], None]]:
 
 @contextmanager
 def transfer_progress_bar(title: str) -> Generator[Callable[[Step], None]]:
-    """Show a progress bar in bytes for each step of a transfer. Yield the function that reports progress."""
+    """Show a progress bar in bytes while the `with` block imports, exports or copies data.
+
+    Yield a function that updates the bar from a `Step`, which has a name and the done and total amounts.
+    """
     columns = (
         SpinnerColumn(),
         TextColumn("{task.description}", markup=False),

@@ -25,7 +25,10 @@ Row = Sequence[Value]
 
 MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS: Final = 1000
 MAX_CHARS_SAMPLED_FOR_COLUMN_WIDTHS: Final = 1 << 22
-"""The limit on the characters that are read to measure a table's column widths. `MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS` limits the rows."""
+"""The limit on the characters that are read to measure a table's column widths.
+
+`MAX_ROWS_SAMPLED_FOR_COLUMN_WIDTHS` limits the rows.
+"""
 _MAX_PADDED_COLUMN_WIDTH: Final = 80
 """The maximum column width in a pipe. Longer values overflow, so that one huge value does not pad every row."""
 _MIN_WRAPPED_COLUMN_WIDTH: Final = 12
@@ -65,23 +68,21 @@ def print_query_result(
     separator: str = "|",
     width: int | None = None,
 ) -> int:
-    """Print the result of one statement.
+    """Print the result of one statement, and return the number of rows printed.
 
-    `table`, `line` and `markdown` are for reading: they show NULL and escape control characters. `csv`, `tsv` and
-    `list` are for programs: they keep every character, unless the file is a terminal. The JSON modes are always exact.
+    The modes `table`, `line` and `markdown` are for people: they show NULL and escape control characters.
+    `csv`, `tsv` and `list` are for programs: they escape control characters only in a terminal. The JSON
+    modes use JSON's own escapes, so text always decodes to its original value.
 
     Args:
         columns: The column names, which may repeat. A statement without columns prints nothing.
-        rows: The rows by position. The iterable is consumed once.
+        rows: The rows, each with its values in column order. The iterable is consumed once.
         file: Where to print.
         mode: A key of `OUTPUT_MODES`.
         headers: Whether `table`, `list`, `csv` and `tsv` start with the column names.
-        null: The text for NULL, instead of the mode's own. The JSON modes ignore it.
+        null: The text for NULL, or None for the mode's default. The JSON modes ignore it.
         separator: The text between the values in the mode `list`.
         width: The width of the terminal. By default it is measured if the file is a terminal.
-
-    Returns:
-        The number of rows printed.
     """
     if not columns:
         return 0
@@ -274,7 +275,10 @@ _encode_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def sqlite_value_to_json(value: Value) -> str:
-    """Return a value as exact JSON that is safe for a terminal. A blob is in base64."""
+    """Encode a SQLite value as JSON text, with control characters escaped for a terminal.
+
+    A blob becomes a base64 string, and an infinite number becomes 9e999 or -9e999.
+    """
     if isinstance(value, str):
         return escape_json_for_terminal(_encode_json(value))
     if isinstance(value, bytes):

@@ -58,7 +58,10 @@ def describe_fault_tolerance(nodes: int) -> str:
 
 
 def describe_head_node_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[str]:
-    """Describe what the loss of Ray's head node does. The first line is the summary."""
+    """Return lines that say what would happen to raylite if Ray's head node were lost.
+
+    The first line is a summary. There are no lines if `head` is None, as in a system without Ray.
+    """
     if head is None:
         return []
     if not head.outlive_seconds:
@@ -87,7 +90,10 @@ def describe_head_node_loss(head: HeadStatus | None, tolerated_nodes: int) -> li
 
 
 def fault_tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> str:
-    """Summarize how many nodes can be lost and, if raylite also runs on other nodes, what losing the head does."""
+    """Return a text that says how many nodes can be lost without losing committed data.
+
+    Unless all of raylite runs on Ray's head node, the text also gives the effect of losing the head.
+    """
     summary = describe_head_node_loss(head, tolerated_nodes)[:1] if head and head.outlive_seconds else []
     return " ".join([describe_fault_tolerance(tolerated_nodes), *summary])
 

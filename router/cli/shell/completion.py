@@ -44,9 +44,10 @@ _COLUMN_NAMES_OF_ALL_TABLES_SQL: Final = f"""
 
 
 class ShellCompleter(Completer):
-    """Tab completion for the shell. Table and column names are queried at each Tab, so they are never stale.
+    """Tab completion for the shell. Each Tab queries the table and column names, so they are never stale.
 
-    The lookups run outside the shell's transaction, so that Tab does not extend the time for which writers wait.
+    These queries run outside the shell's open transaction. Inside it, they would reset its idle timeout
+    and so keep other writers waiting longer.
     """
 
     def __init__(self, database: Callable[[], Database]) -> None:
@@ -148,7 +149,7 @@ def _tokens_of_statement_at_offset(sql: str, offset: int) -> list[Token]:
 
 
 def _tables_named_in_statement(statement: Sequence[Token], tables: Iterable[str]) -> dict[str, str]:
-    """Return the tables that a statement names, by their lower-case names and aliases."""
+    """Map each table name and alias in a statement, in lower case, to the table's name in `tables`."""
     known = {table.lower(): table for table in tables}
     words = [
         _unquote_name(one.text).lower() if one.kind in _IDENTIFIER_TOKEN_KINDS else "" for one in statement

@@ -65,7 +65,10 @@ class ShellConnection:
 
     @property
     def transaction_state(self) -> TransactionState:
-        """The state of the transaction. An expired transaction is lost even if the primary has not said so yet."""
+        """Whether the shell has no transaction, an open one, or a lost one that raylite has rolled back.
+
+        A transaction past its time limit counts as lost even before the primary reports the rollback.
+        """
         if self._transaction_started_at is None:
             return TransactionState.NONE
         return (
@@ -96,7 +99,10 @@ class ShellConnection:
 
     @contextmanager
     def execute(self, sql: str, parameters: Sequence[Value] = ()) -> Generator[Cursor]:
-        """Run a statement and yield its cursor. Failures, also while fetching, raise raylite's own errors."""
+        """Run a statement, and yield its DB-API cursor for the `with` block.
+
+        DB-API errors from running the statement or fetching its rows are converted to `raylite.Error`.
+        """
         keyword = statement_keyword(sql)
         if (lost := self.transaction_lost_error) is not None and keyword != "ROLLBACK":
             if keyword in ("COMMIT", "END"):

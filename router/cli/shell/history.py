@@ -29,11 +29,10 @@ def history_path() -> Path | None:
 
 
 class OwnerOnlyHistoryFile(History):
-    """The shell's input history, in a file that several shells can append to.
+    """The shell's input history, in a file that only its owner can read. Several shells can append to it.
 
-    An entry that starts with a space is not saved.
-
-    If the file cannot be used, `warn` gets one message and the history lasts until the shell exits.
+    Input that starts with a space is not saved. If the file cannot be read or written, the callback `warn`
+    is called once, and the history is kept only in memory.
     """
 
     def __init__(self, path: Path | None, warn: Callable[[str], None]) -> None:

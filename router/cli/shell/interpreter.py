@@ -66,7 +66,10 @@ class ShellInterpreter:
             self._report_lost_transaction(was_known=was_lost)
 
     def run_typed_input(self, text: str) -> None:
-        """Run input that the user has typed or pasted. Errors have a line number if it has several statements."""
+        """Run the SQL and dot commands that the user typed, pasted or gave as a command-line argument.
+
+        If the text has statements on several lines, error messages include the line number.
+        """
         lines = split_at_line_feeds(text.strip())
         self.run(lines, "the input" if len(lines) > 1 and ";" in "".join(lines[:-1]) else "")
 
@@ -93,7 +96,10 @@ class ShellInterpreter:
             self._script_nesting_depth -= 1
 
     def close(self) -> None:
-        """Roll back an open transaction, which is an error in a script, and close the output file."""
+        """Roll back any open transaction, and close the output file.
+
+        An open transaction causes a warning. In a non-interactive shell it also sets a failing exit status.
+        """
         state = self.connection.transaction_state
         self.connection.roll_back()
         self.output.redirect_output(None)

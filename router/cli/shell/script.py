@@ -39,7 +39,7 @@ def split_script(lines: Iterable[str]) -> Iterator[StatementOrDotCommand]:
 
     Raises:
         LimitExceeded: A statement is too long.
-        ParameterError: A comment would hide the lines after it.
+        ParameterError: A `--` comment ends in a bare carriage return, so SQLite would ignore what follows.
     """
     pending, first = "", 1
     for number, line in enumerate(lines, 1):
@@ -113,7 +113,10 @@ def _split_off_complete_statements(
 
 
 def _reject_comments_ending_in_cr(sql: str, line: int) -> None:
-    """Reject a `--` comment that hides the lines after it. SQLite ends such a comment only at a line feed."""
+    """Raise `ParameterError` if a `--` comment ends in a bare carriage return that more text follows.
+
+    SQLite ends such a comment only at a line feed, so it would silently ignore that text.
+    """
     comments = (comment.text for comment in tokens_of_kinds(sql, TokenKind.COMMENT))
     if any(text.startswith("--") and _TEXT_AFTER_CARRIAGE_RETURN_REGEX.search(text) for text in comments):
         raise ParameterError(

@@ -20,7 +20,8 @@ def format_node_report(report: NodeReport) -> list[Text]:
         for node in report.held:
             lines.append(
                 Text(
-                    f"  {_format_node_id_and_location(node)}: {node.reason}, {count_with_noun(len(node.actors), 'actor')}"
+                    f"  {_format_node_id_and_location(node)}: {node.reason}, "
+                    f"{count_with_noun(len(node.actors), 'actor')}"
                 )
             )
             if node.warning:

@@ -56,7 +56,11 @@ def print_databases(
     detailed: bool = False,
     empty: str = "There are no databases. Run `raylite create NAME` to create one.",
 ) -> None:
-    """Print one row for each database. In JSON, only `detailed` rows say where the database runs."""
+    """Print one row for each database, as a table or as JSON.
+
+    With `detailed`, JSON rows also have the keys "placement", "host" and "on_demand". The message `empty`
+    is printed instead of a table without rows.
+    """
     rows: list[dict[str, object]] = []
     for one in map(build_database_info, entries):
         row: dict[str, object] = {"name": one.name, "id": one.database_id, "primary": one.region}
@@ -86,7 +90,10 @@ def print_databases(
 
 
 def print_database_info(found: DatabaseInfo, starting: Collection[str], *, as_json: bool) -> None:
-    """Print one database and its actors. `starting` has the actors that are not expected to respond yet."""
+    """Print a database's details, and the status of its primary and replicas.
+
+    An actor named in `starting` that sent no status is shown as starting instead of as unresponsive.
+    """
     if as_json:
         print_json(msgspec.to_builtins(found))
         return
@@ -234,10 +241,14 @@ def render_actor_table(
     homes: Mapping[str, ActorLocation] = MappingProxyType({}),
     width: int = 80,
 ) -> RenderableType:
-    """Render the actors' problems, and a table with one row for each actor. It fits 80 columns unless names are long.
+    """Render the actors' problems, followed by a table with one row for each actor.
 
-    `ACTOR_TABLE_COLUMN_HELP` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`,
-    and the size of each primary's database.
+    The table fits 80 characters unless names are long. `ACTOR_TABLE_COLUMN_HELP` explains its columns.
+
+    Args:
+        statuses: The status of each actor.
+        homes: The node and start time of each actor, by actor name.
+        width: The terminal's width. With `homes`, a wide one also gets node, uptime and database size.
     """
     is_wide = bool(homes) and width >= _MIN_WIDTH_FOR_EXTRA_COLUMNS
     explained = [name.replace(" ", "\n") for name in ACTOR_TABLE_COLUMN_HELP]

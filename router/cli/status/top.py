@@ -60,10 +60,12 @@ _QUERY_LOAD_COLUMN_HEADERS: Final = (
 class ActorQueryRates(msgspec.Struct, frozen=True):
     """The queries, rows and failures per second of one primary, replica or host actor.
 
+    A host actor runs the primaries and replicas of many databases, and its rates include theirs.
+
     Attributes:
         database: The database's name, or the actor's name if these are the rates of a host actor.
         seconds: The summed latency of all queries, from arrival to response, per second of elapsed time.
-        host_actor_name: The host actor that runs this primary or replica, or "". Its rates include these rates.
+        host_actor_name: The host actor that runs this primary or replica, or "".
     """
 
     database: str
@@ -136,9 +138,10 @@ def actor_query_rates(
 def query_rates_of_all_actors(
     before: SystemStatus, now: SystemStatus, elapsed: float
 ) -> list[ActorQueryRates]:
-    """Return the query rates between two status samples, for each primary, replica and host actor.
+    """Return each actor's query rates between two system statuses that were taken `elapsed` seconds apart.
 
-    Of the primaries and replicas that run in host actors, only the sampled ones are included.
+    A host actor, which runs many primaries and replicas, gets one entry with its totals. Of those
+    primaries and replicas, only the ones that `now` lists get entries of their own.
     """
     everything = chain(now.actors, *now.guests.values())  # a replica's primary may run in another host
     current = {(one.actor, one.pid): one for one in with_zero_lag_if_caught_up(everything)}

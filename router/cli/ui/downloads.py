@@ -35,7 +35,10 @@ _CHUNK_BYTES: Final = 1 << 20
 
 
 class PendingDownloads:
-    """The temporary files that wait to be downloaded. Each is already unlinked, and can be fetched once."""
+    """The temporary files that the web UI has prepared and the browser has not downloaded yet.
+
+    Each is held open but already deleted from its directory, and can be downloaded once.
+    """
 
     def __init__(self) -> None:
         self._pending_files: dict[str, BinaryIO] = {}

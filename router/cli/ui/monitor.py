@@ -97,7 +97,7 @@ class SystemMonitor:
 
     @property
     def problems(self) -> list[str]:
-        """The messages of all current problems."""
+        """A message for each current problem: a failed poll, an unresponsive actor, or one that an actor reports."""
         missing = [describe_unresponsive_actor(one, self.status.starting) for one in self.status.missing]
         said = [f"{one.actor}: {problem}" for one in self.status.actors for problem in one.problems]
         return [*([self.poll_error] if self.poll_error else []), *missing, *said]

@@ -20,7 +20,10 @@ INPUT_FIELD_STYLE_PROPS: Final = "dense outlined options-dense"
 
 
 def add_page_header_and_layout(name: str) -> ui.header:
-    """Add the header of a web UI page and return it. The rest of the page is a column that fills the window."""
+    """Set up the layout of a web UI page, and return its header, which shows `name` as the title.
+
+    The rest of the page is a column that fills the window.
+    """
     ui.dark_mode(None)
     ui.query(".q-page").classes("flex flex-col")
     ui.query(".nicegui-content").classes("flex-1 gap-2 p-3")

@@ -32,7 +32,11 @@ BROWSER_RECONNECT_TIMEOUT_SECONDS: Final = 60.0
 
 
 class AccessKeyMiddleware:
-    """ASGI middleware that requires the secret key: first in the URL, then in a cookie that other sites cannot use."""
+    """ASGI middleware that rejects requests without the web UI's secret access key.
+
+    A browser's first request has the key in its URL. The response stores the key in a same-site cookie,
+    which authorizes later requests and which other sites cannot use.
+    """
 
     def __init__(self, app: ASGIApp, key: str) -> None:
         self._app, self._key = app, key

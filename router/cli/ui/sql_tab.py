@@ -25,7 +25,10 @@ _INITIAL_EDITOR_SQL: Final = "SELECT name, sql FROM sqlite_schema"
 
 
 def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[list[Result], str]:
-    """Run SQL on the primary as `raylite execute` does. Return the results and a bookmark that includes them."""
+    """Run SQL on the primary, as `raylite execute` does.
+
+    Return the statements' results, and the bookmark of a database state that includes their writes.
+    """
     texts, session = [*statements(sql)], database.with_session(FIRST_PRIMARY)
     if not texts:
         return [], ""

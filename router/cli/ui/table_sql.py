@@ -82,7 +82,10 @@ class SortOrder(NamedTuple):
 
 @dataclass(frozen=True)
 class RowFilter:
-    """A condition on a column. `operator` is a key of `SQL_TEMPLATE_BY_FILTER_OPERATOR`, and `text` is what the user typed."""
+    """A condition on a column.
+
+    `operator` is a key of `SQL_TEMPLATE_BY_FILTER_OPERATOR`, and `text` is what the user typed.
+    """
 
     column: Column
     operator: str
@@ -124,11 +127,14 @@ class Table:
         return BoundSql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
 
     def matching_rows_sql(self, filters: Sequence[RowFilter] = (), sort: SortOrder | None = None) -> BoundSql:
-        """Build the query for the complete values of all matching rows."""
+        """Build the SELECT for all rows that pass `filters`. Long values are not truncated."""
         return self._select_sql([_qualify_column(column.name) for column in self.columns], filters, sort)
 
     def select_keys_and_values_sql(self, limit: int) -> BoundSql:
-        """Build the query for the key and the complete values of the first `limit` rows."""
+        """Build the SELECT for the first `limit` rows in key order: the key columns, and then all columns.
+
+        Long values are not truncated.
+        """
         names = (*self.key_columns, *(column.name for column in self.columns))
         return BoundSql(
             f"{self._select_sql([*map(_qualify_column, names)], (), None).text} LIMIT ?", (limit,)

@@ -205,7 +205,10 @@ class TablesTab:
         self._pager.show_row_range(len(cells), self._total_row_count, has_more=has_more)
 
     async def _count_matching_rows(self) -> None:
-        """Count the matching rows and show the total. The count runs outside the lock, because it can be slow."""
+        """Count the table's rows that pass the filters, and show the total.
+
+        The count can be slow, so it runs without the lock that serializes the user's actions.
+        """
         table, source, filters = asked = (
             self._table,
             self._database_or_past_state,

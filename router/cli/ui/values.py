@@ -23,7 +23,7 @@ _UNEDITABLE_CHARACTERS: Final = re.compile("[\0\r\ud800-\udfff]")
 def parse_cell_input(text: str, *, is_text: bool) -> Value:
     """Convert the text that a user typed in the web UI to a SQLite value.
 
-    In a column with TEXT affinity, digits stay text.
+    `is_text` says that the column has TEXT affinity. Numbers and empty input then stay text.
     """
     if text == "NULL" or not (text or is_text):
         return None

@@ -41,9 +41,12 @@ class BlockingHandle:
     ) -> ResultT:
         """Run the coroutine function `ask`, which sends a query other than COMMIT, and block for its result.
 
-        `BackgroundLoop.run` raises `OutcomeUnknown` for any work that a shutdown or a blocked event loop cuts
-        off. In a transaction, that error becomes `TransactionLost`. Otherwise it becomes `Unreachable` unless
-        a write was sent.
+        If a shutdown or a blocked event loop cuts the query off, one of these errors is raised.
+
+        Raises:
+            TransactionLost: The query was part of a transaction, which is rolled back.
+            Unreachable: There was no transaction, and no write was sent.
+            OutcomeUnknown: There was no transaction, and a write was sent.
         """
         seconds, permit = self._resolve_timeout(timeout), WritePermit()
         if isinstance(self._asker, FunctionQueryExecutor):
@@ -69,7 +72,8 @@ class BlockingHandle:
 def call_soon_in_background(callback: Callable[[], None]) -> None:
     """Schedule a callback on the background event loop. Do nothing if that loop is not running.
 
-    The callbacks are rollbacks. Dropping one is safe, because a loop's transactions end with the loop.
+    Callers use this only to roll back transactions. Skipping such a callback is safe, because a
+    transaction ends when its event loop does.
     """
     if (loop := background.loop_if_started) is not None:
         with contextlib.suppress(RuntimeError):

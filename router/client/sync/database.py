@@ -70,7 +70,10 @@ class Database(DatabaseOrSession):
 
     @property
     def _admin_operation_timeout_seconds(self) -> float:
-        """How long a thread waits for a restore or verification. A low limit for queries does not shorten the wait."""
+        """How long the caller waits for a restore, a verification or an operation on vector indexes.
+
+        Configuring a short time limit for queries does not shorten this wait.
+        """
         longest = max(self._asker.config.max_query_seconds, DEFAULT_CONFIG.max_query_seconds)
         return longest + limits.ACTOR_START_TIMEOUT_SECONDS
 

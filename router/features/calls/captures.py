@@ -40,7 +40,11 @@ _MISSING_OR_REPEATED_MARKER: Final = object()
 
 
 def collect_captured_objects(function: object) -> CapturedObjects | None:
-    """Return the objects that a function's pickle would contain, or None if changes to them cannot be detected."""
+    """List the objects that a function's pickle would contain, such as its closure values and globals.
+
+    Comparing two such lists shows whether a cached pickle is still valid. Return None if the objects are
+    too many or cannot all be listed. The pickle must then not be cached.
+    """
     if cloudpickle.list_registry_pickle_by_value():  # even installed modules may then be part of the pickle
         return None
     found: CapturedObjects = []

@@ -50,7 +50,10 @@ class FunctionQueryExecutor(TransactionExecutor):
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> TimedResponse:
-        """Run a query synchronously on the calling thread. In this class, the query may also be a write."""
+        """Send a query to the primary, block until it responds, and return the response.
+
+        The name comes from `QueryExecutor`. This implementation also runs writes, and never returns None.
+        """
         answer = self._send_to_primary(self, mode, statements, seconds)
         if isinstance(answer, Failure):
             raise error_from_failure(answer)
@@ -80,12 +83,12 @@ class FunctionQueryExecutor(TransactionExecutor):
             )
 
     async def commit(self, seconds: float | None) -> None:
-        """End the transaction, and have the primary commit it when the function ends."""
+        """Reject further queries, and have the primary commit when the `Database.call` function ends."""
         self.check_transaction_open()
         self.requested_commit_or_rollback, self.has_ended = Mode.COMMIT, True
 
     def roll_back(self) -> None:
-        """End the transaction, and have the primary roll it back when the function ends."""
+        """Reject further queries, and have the primary roll back when the `Database.call` function ends."""
         if not self.has_ended:
             self.requested_commit_or_rollback, self.has_ended = Mode.ROLLBACK, True
 

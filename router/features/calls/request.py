@@ -115,7 +115,10 @@ class FunctionCall:
         )
 
     def unpack_result(self, reply: Reply) -> Any:
-        """Print the function's output, and return its result or raise its exception."""
+        """Return the remote function's result from the primary's reply, or raise its exception.
+
+        First print what the function wrote to stdout and stderr.
+        """
         answer = reply.answer
         if not isinstance(answer, Answer):
             error = error_from_failure(answer)

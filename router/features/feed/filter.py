@@ -32,7 +32,8 @@ class TableFilter:
     def filter_changes(self, changes: Iterable[Change]) -> list[Change]:
         """Return the changes that belong to the selected tables.
 
-        The last such change is held back until it is known whether it ends its transaction.
+        If `changes` ends in the middle of a transaction, that transaction's last selected change is kept for
+        a later call, because its `ends_transaction` flag is not known yet.
         """
         passed: list[Change] = []
         for change in changes:

@@ -129,7 +129,11 @@ class FeedReader:
         self._latest_commit_bookmark = self.served_by = ""
 
     async def read(self, wait_seconds: float) -> list[Change]:
-        """Return the next changes. The list is empty at the end, or if none was committed within `wait_seconds`."""
+        """Return the next changes of the feed.
+
+        At the end of the feed, a reader that was created with `follow` waits up to `wait_seconds` for a new
+        change. Return an empty list if there is none.
+        """
         until = boottime() + wait_seconds
         while not self._is_at_end or (
             self._waits_for_new_changes and await self._wait_for_next_commit(until)
@@ -178,9 +182,9 @@ class FeedReader:
         raise ChangeCursorError(str(self._cursor), _CURSOR_NOT_IN_HISTORY_REASON, advice)
 
     async def _wait_for_next_commit(self, until: float) -> bool:
-        """Wait for a commit that may be newer than the last page that was read.
+        """Wait for a commit that may have added changes to the feed since the last read.
 
-        Return False if there is none in time.
+        Return whether there was one before the deadline `until`, which is a `boottime()` value.
         """
         asker = self._query_executor
         session = asker if isinstance(asker, SessionAsker) else None

@@ -81,7 +81,10 @@ def build_load_result(
     notes: Sequence[str],
     imported: ImportCommitted,
 ) -> Loaded:
-    """Build the `Loaded` result of a table load. The columns of an existing table keep their names and types."""
+    """Build the `Loaded` summary that `Database.load` returns.
+
+    A column that already existed is reported with the table's spelling and type, not the source's.
+    """
     declared = {}
     for name, kind in columns.items():
         existing = target.column(name)

@@ -83,11 +83,10 @@ class LiveQueryPoller:
             self._query = replace(self._query, recalls=None)
 
     async def wait_for_changed_result(self, idle_seconds: float) -> TimedResponse | None:
-        """Wait for a result that differs from the last one passed to `mark_result_consumed`.
+        """Wait for a query result that differs from the last one passed to `mark_result_consumed`, and return it.
 
-        Return None after `idle_seconds`.
-
-        The same result is returned again until it is passed to `mark_result_consumed`, so an interrupt loses nothing.
+        Return None if the result does not change within `idle_seconds`. A result counts as new until it is
+        marked as consumed, so an interrupted caller loses nothing.
         """
         session, until = self.session, boottime() + idle_seconds
         while True:

@@ -50,7 +50,7 @@ from raylite.router.features.vectors.search import check_distance_metric, check_
 _INDEX_BUILD_POLL_BACKOFF: Final = Backoff(0.005, 0.25)
 _MIN_QUERY_TIMEOUT_SECONDS: Final = 0.001
 _TRAINING_SAMPLE_BATCH_BYTES: Final = 1 << 20
-_COLUMN_INDEXABILITY_SQL: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
+_INDEXABILITY_SQL: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
     (SELECT name FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE),
     (SELECT count(*) FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)
     FROM pragma_table_list(?1) AS t"""
@@ -141,7 +141,7 @@ class _ColumnIndexManager:
 
     async def check_column_is_indexable(self) -> None:
         """Raise `ParameterError` unless the column exists and can have a vector index."""
-        match await self._run_select(_COLUMN_INDEXABILITY_SQL, self._table, self._column):
+        match await self._run_select(_INDEXABILITY_SQL, self._table, self._column):
             case []:
                 raise ParameterError(f"there is no table {self._table!r}")
             case [(_, _, None, _)]:
@@ -211,7 +211,10 @@ class _ColumnIndexManager:
         )
 
     async def build_or_drop_index(self, request: VectorIndexRequest) -> VectorIndex | None:
-        """Store a request to build or drop the index, wait until the primary has run it, and return the index."""
+        """Insert a request to build or drop the vector index, and wait until the primary has carried it out.
+
+        Return the resulting index, or None if the column no longer has one.
+        """
         values = msgspec.structs.astuple(request)
         insert = bind_statement(
             f"INSERT OR REPLACE INTO {INDEX_DDL_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})",
@@ -229,7 +232,7 @@ class _ColumnIndexManager:
             raise OutcomeUnknown(self._primary_query_executor.router.name, reason) from error
 
     async def wait_until_index_built(self) -> VectorIndex | None:
-        """Wait until no build of the column's vector index is in progress. Return the index, or None."""
+        """Wait until the column's vector index is not being built. Return the index, or None if there is none."""
         for attempt in count():
             index = await self.find_index()
             if index is None or not index.building:

@@ -107,9 +107,9 @@ def train_vec1_model(
 
 
 def _quantized_vector_size_bytes(dimensions: int) -> int:
-    """Choose the size in bytes to which the index quantizes a vector with this many dimensions.
+    """Choose the size in bytes of a product-quantized vector with this many dimensions.
 
-    The dimensions are divided among the bytes, and every byte must get at least one.
+    Each byte encodes one group of dimensions. The size is chosen so that no group is empty.
     """
     codes = range(
         max(
@@ -163,9 +163,10 @@ class _RecallEvaluator:
         ]
 
     def measure_recall(self, probes: int, oversampling: int) -> float:
-        """Return the fraction of the true nearest neighbours that the index finds with these search settings.
+        """Return the fraction of the true nearest neighbours that are among the index's candidates.
 
-        All candidates count, because reranking them loses no true neighbour.
+        The index searches `probes` buckets, and returns `oversampling` candidates per wanted neighbour.
+        Their order is ignored, because a real search reranks them by exact distance.
         """
         self._raise_if_stopped()
         settings, found = f"{{k:{oversampling * self._neighbours_per_query},nprobe:{probes}}}", 0

@@ -14,7 +14,7 @@ ADDRESS = "simulated://bucket"
 
 
 class Bucket:
-    """A `JournalWriteEffect`. seconds: how long a call takes at most; error: what every call raises now, None for nothing."""
+    """An object store. seconds: how long a call takes at most; error: what every call raises now, None for nothing."""
 
     address = ADDRESS
 

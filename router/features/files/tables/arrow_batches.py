@@ -281,7 +281,7 @@ def _group_row_indexes_by_value_type(values: list[Any]) -> list[list[int]]:
 def _decode_dictionary_array(column: Any) -> Any:
     """Convert a dictionary-encoded Arrow array to a plain array.
 
-    Arrow's own cast refuses dictionaries of views, which Polars writes, and of lists.
+    Arrow's own cast fails if the values are lists, or are the string or binary views that Polars writes.
     """
     kind: Any = PLAIN_TYPE_BY_ARROW_VIEW_TYPE.get(column.type.value_type, column.type.value_type)
     chunks: Any = column.chunks if isinstance(column, pa.ChunkedArray) else [column]

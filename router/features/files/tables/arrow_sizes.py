@@ -25,7 +25,7 @@ _ARROW_VIEW_SIZE_IN_UINT32S: Final = 4
 def rows_per_batch(rows: int, columns: int, size_bytes: int) -> int:
     """Return how many rows fit in one upload chunk, whose bytes and number of values are both limited.
 
-    The arguments describe the data that is to be split.
+    `rows`, `columns` and `size_bytes` are the row count, column count and total size of the data to split.
     """
     by_size = limits.TABLE_LOAD_CHUNK_BYTES * rows // max(1, size_bytes)
     return max(1, min(limits.MAX_VALUES_PER_TABLE_LOAD_CHUNK // max(1, columns), by_size))

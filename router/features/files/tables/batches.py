@@ -125,9 +125,9 @@ class RowEncoder:
 
     @property
     def user_notes(self) -> dict[str, str]:
-        """The warnings for the user about the values that were encoded so far, as a dict.
+        """The warnings for the user about the values that were encoded so far.
 
-        Warnings that differ only in their example value have the same key.
+        Each key names a column and a kind of problem, so that the same problem is reported only once.
         """
         converters = [one for one in self._converters.values() if one]
         notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.user_notes.items()}

@@ -75,7 +75,8 @@ class ColumnConverter:
     def convert(self, values: Sequence[Value], first_row: int, decimal: str | None) -> Sequence[Value]:
         """Convert values to the column's type. Raise `ParameterError` for the first one that does not fit.
 
-        Without a `decimal` separator, a number in a text must be written as in SQL.
+        `first_row` is the row number of the first value, for error messages. `decimal` is the decimal
+        separator of numbers that are given as text. None means a point, with no thousands separators.
         """
         self._decimal_separator = decimal
         if self.target_type is TargetType.OTHER:  # SQLite does this conversion
@@ -178,7 +179,10 @@ class ColumnConverter:
             self._add_user_note("has a type for which SQLite stores text such as {} as a number.", changed)
 
     def _parse_number(self, value: float | str | bytes) -> int | float | Decimal | None:
-        """Parse a value as an exact number. Return None for a missing-value marker, such as NA."""
+        """Parse text as an `int` or a `Decimal`, without rounding. Return a number unchanged.
+
+        Return None for text that stands for a missing value, such as NA.
+        """
         if isinstance(value, bytes):
             raise _TypeMismatchError("is not a number")
         if not isinstance(value, str):

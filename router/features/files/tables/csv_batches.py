@@ -41,7 +41,11 @@ class CsvSource:
     def read_batches(
         self, usual_delimiter: str, scratch: Path, report: Callable[[Step], None]
     ) -> Iterator[ColumnBatch]:
-        """Yield the file's rows as batches of typed columns. `scratch` is the path for the temporary file."""
+        """Yield the file's rows as batches of typed columns.
+
+        `usual_delimiter` is the default delimiter of the file's format. The cells are kept in a temporary
+        file at `scratch` until the type of every column is known.
+        """
         layout = self._detect_layout(usual_delimiter)
         with self._file.open() as text:
             reader = CellReader(LineReader(text, self._file.name), layout)

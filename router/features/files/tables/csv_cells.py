@@ -59,7 +59,10 @@ class LineReader:
         ) + self.next_line()
 
     def next_lines_without_quotes(self) -> str:
-        """Read a block of lines that contain no quote, or else the next single line."""
+        """Read a block of whole lines, and stop before the first line that contains a double quote.
+
+        Later calls return that line and the rest of its block, one line at a time.
+        """
         if line := self._pushback_buffer.readline():
             return line
         block = self.next_block_of_lines(_LAYOUT_DETECTION_CHARACTERS)
@@ -83,8 +86,9 @@ class CellReader:
 
     Attributes:
         empty_row_count: The number of rows so far that were skipped because all their cells are empty.
-        quoted_column_indexes: The positions of the columns with a field in quotes, if the layout's quoting is a guess.
-        first_multiline_row_line_number: The first line of the first row that has several lines, or 0.
+        quoted_column_indexes: The columns from whose fields quotes were removed. They are recorded for a
+            warning, and only if it is uncertain whether the file uses quoting.
+        first_multiline_row_line_number: Where the first row that spans several lines starts, or 0.
     """
 
     def __init__(self, lines: LineReader, layout: CsvLayout) -> None:

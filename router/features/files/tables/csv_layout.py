@@ -95,7 +95,8 @@ class _SampleRow(NamedTuple):
 class _DelimiterCandidate(NamedTuple):
     """A possible CSV delimiter, with the layout that it produces and measures of how well it fits.
 
-    The measures are in order of importance.
+    Candidates are ranked by whether the header names the target table's columns, then by the fraction of
+    rows that fit the header's width, and then by the fewest quotes left inside cells.
     """
 
     layout: CsvLayout
@@ -144,7 +145,10 @@ def detect_layout(
 def _break_delimiter_tie(
     tied: Sequence[CsvLayout], options: TableLoadOptions, target: TargetTable
 ) -> CsvLayout:
-    """Choose among delimiters that each split every row into the same number of fields."""
+    """Return the most plausible of several CSV layouts whose delimiters fit the sample rows equally well.
+
+    Raise `ParameterError` if the best two are equally plausible.
+    """
     columns = sum(not one.is_generated for one in target.columns.values())
 
     def merit(layout: CsvLayout) -> tuple[int, ...]:
@@ -223,9 +227,9 @@ def _find_header_or_first_row(
 
 
 def _count_comment_rows(rows: Sequence[_SampleRow]) -> int:
-    """Return the number of comment rows at the top of a CSV file.
+    """Return the number of comment rows at the top of a CSV file, such as those that start with #.
 
-    The last line that starts with # may be the header instead of a comment.
+    The last row that starts with # is not counted if it looks like the header.
     """
     marked = next((at for at, row in enumerate(rows) if not row.cells[0].startswith("#")), 0)
     if len(rows) < 2:
@@ -266,7 +270,7 @@ def _sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
 
 
 def _count_title_rows(rows: Sequence[_SampleRow]) -> int:
-    """Return the number of title rows above the CSV header, or 0 unless they are clearly a title."""
+    """Return the number of rows above the CSV header that hold a title or caption. If in doubt, return 0."""
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
     columns = set[int]().union(*[row.non_empty_columns for row in body if len(row.cells) == width])

@@ -27,9 +27,9 @@ _USER_NOTE_BY_NUMBER_FORMAT: Final = {
 
 
 def choose_number_formats(columns: Sequence[ColumnProfile], delimiter: str, decimal: str | None) -> list[str]:
-    """Choose the number format of each CSV column, and return messages that tell the user what was assumed.
+    """Set each CSV column's `chosen_number_format`, and return messages that tell the user what was assumed.
 
-    Raise `ParameterError` if a column is ambiguous.
+    Raise `ParameterError` if nothing shows whether a separator, as in 1,234, marks thousands or a fraction.
     """
     proven_by_file = {_unambiguous_decimal_separator(one, delimiter) for one in columns if one.is_numeric} - {
         ""
@@ -86,9 +86,11 @@ def _unambiguous_decimal_separator(column: ColumnProfile, delimiter: str) -> str
 def _usable_number_formats(
     column: ColumnProfile, delimiter: str, proven_by_file: set[str]
 ) -> set[NumberFormat]:
-    """Return the number formats in which a column can be read, if it has cells other than plain integers.
+    """Return the number formats that fit both a column's cells and the rest of the CSV file.
 
-    An empty set means that the column is loaded as text.
+    The column must have cells other than plain integers. `proven_by_file` has the decimal separators that
+    the file's columns use unambiguously. An empty result means that the column is loaded as text.
+    Raise `ParameterError` if a separator could mark either thousands or a fraction.
     """
     with_point, with_comma = (
         column.possible_number_formats & DECIMAL_POINT_FORMATS,
@@ -119,9 +121,10 @@ def _usable_number_formats(
 
 
 def _is_number_format_guessed(column: ColumnProfile, proven_by_file: set[str]) -> bool:
-    """Return whether a column's number format was guessed, so that the user should be told.
+    """Return whether to tell the user which number format was assumed for a column.
 
-    A decimal point that the file's cells prove needs no message.
+    Every format is reported, except the decimal point format if no cell has a point or if "." is in
+    `proven_by_file`, the decimal separators that the file's columns use unambiguously.
     """
     return column.chosen_number_format is not NumberFormat.DECIMAL_POINT or (
         column.has_cell_with_period and "." not in proven_by_file

@@ -196,7 +196,7 @@ class ColumnProfile:
     def _detect_version_numbers(self, cleaned: Any) -> None:
         """Record evidence that the cells are version numbers, such as 1.10 and 1.9 in the same column.
 
-        Programs write real fractions either with a fixed length or without trailing zeros.
+        Ordinary decimals would have a fixed number of places (1.10, 1.90) or no trailing zeros (1.1, 1.9).
         """
         if not self._version_number_example:
             zeros = cleaned.filter(compute.ends_with(cleaned, "0"))
@@ -265,7 +265,7 @@ class ColumnProfile:
 
     @property
     def _may_be_ids_or_ip_addresses(self) -> bool:
-        """Whether the cells are numbers that could also be IP addresses, or codes such as 12E12."""
+        """Whether the cells parse as numbers, but could also be IP addresses or identifiers such as 12E12."""
         return bool(self.possible_number_formats and self.non_integer_example) and (
             self._may_be_ip_addresses or self._may_be_ids_resembling_exponents
         )
@@ -305,7 +305,11 @@ class ColumnProfile:
 
     @property
     def _needs_per_value_conversion(self) -> bool:
-        """Whether to pass the cells to `ColumnConverter` as text, because the target type may alter or reject some."""
+        """Whether the cells must be converted one by one by `ColumnConverter`, instead of in bulk by Arrow.
+
+        That is so if the target column is numeric and a cell may need a warning or an error: it has a leading
+        zero, too many digits, or a fraction in an INTEGER column.
+        """
         may_have_fraction = self.target_type is TargetType.INTEGER and not self.has_integer_format
         return self.must_be_numeric and (
             self._has_leading_zero

@@ -180,7 +180,11 @@ class _JsonScanner:
 def read_json_batches(
     file: TextFile, target: TargetTable, options: TableLoadOptions, notes: list[str], *, is_document: bool
 ) -> Iterator[ColumnBatch]:
-    """Yield a JSON file's rows as batches. Except in JSON Lines, a single top-level object may wrap the rows."""
+    """Yield a JSON file's rows as batches, and append messages for the user to `notes`.
+
+    `is_document` is false for JSON Lines. If it is true and the file has a single top-level object, the
+    rows may be an array inside that object, as in `{"data": [...]}`.
+    """
     with file.open() as text:
         scanner = _JsonScanner(text, file.name)
         if not scanner.peek() and is_document:
@@ -378,7 +382,10 @@ def _raw_json_number_to_text(number: msgspec.Raw) -> str:
 
 
 def _long_whole_number_to_int(number: msgspec.Raw) -> int | msgspec.Raw:
-    """Return a long whole number such as 9007199254740993.0 as an integer, because a float would round it."""
+    """Convert a long whole number such as 9007199254740993.0 to an `int`, because a float would round it.
+
+    Return any other raw JSON number unchanged.
+    """
     if len(number) <= MAX_REAL_SIGNIFICANT_DIGITS:
         return number
     whole, _, fraction = _raw_json_number_to_text(number).partition(".")

@@ -19,7 +19,10 @@ _HEX_BLOB_DIGITS_PATTERN: Final = re.compile(r"\\x([0-9a-fA-F]*)|[xX]'([0-9a-fA-
 
 
 def number_pattern(decimal: str, *, fraction: bool = True, grouped: bool = True) -> str:
-    """Return the pattern of a number with this decimal separator. The other separator may group thousands."""
+    """Return a regular expression for a number whose decimal separator is `decimal`, either "." or ",".
+
+    `fraction` allows a fractional part and an exponent. `grouped` allows thousands separators.
+    """
     group = "," if decimal == "." else "."
     whole = rf"(?:\d+|[1-9]\d{{0,2}}(?:[{group}{THOUSANDS_SEPARATORS}]\d{{3}})+)" if grouped else r"\d+"
     if not fraction:

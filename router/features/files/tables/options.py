@@ -83,7 +83,8 @@ class TableLoadOptions(msgspec.Struct):
         for name, kind in self.types.items():
             if not isinstance(kind, str) or kind.upper() not in DECLARED_TYPE_BY_TYPE_OPTION:
                 raise ParameterError(
-                    f"the type of column {name!r} must be one of {', '.join(DECLARED_TYPE_BY_TYPE_OPTION)}, not {kind!r}"
+                    f"the type of column {name!r} must be "
+                    f"one of {', '.join(DECLARED_TYPE_BY_TYPE_OPTION)}, not {kind!r}"
                 )
         if self.encoding is not None:
             try:

@@ -78,7 +78,11 @@ class ParquetFile:
             raise ParameterError(f"cannot read {self._file_name} as a Parquet file: {reason!r}") from error
 
     def _open_reader(self, int96_unit: str = "us", read_dictionary: Any = None) -> Any:
-        """Open an Arrow reader. With the unit "ns", INT96 timestamps wrap around outside the years 1677 to 2262."""
+        """Open a PyArrow reader for the file, which reads legacy INT96 timestamps in the unit `int96_unit`.
+
+        With "ns", timestamps outside the years 1677 to 2262 overflow. The columns in `read_dictionary` stay
+        dictionary-encoded.
+        """
         return pyarrow.parquet.ParquetFile(
             self._file, metadata=self._metadata, buffer_size=_READ_BUFFER_BYTES, pre_buffer=False,
             page_checksum_verification=True, coerce_int96_timestamp_unit=int96_unit, read_dictionary=read_dictionary,
@@ -152,7 +156,7 @@ class ParquetFile:
         return _RowGroupDecodedSize(least, most, repetitive)
 
     def _open_reader_keeping_dictionaries(self, number: int) -> Any:
-        """Open the file so that the dictionaries of a row group are not expanded."""
+        """Open a reader that does not decode the dictionary-encoded text and binary columns of row group `number`."""
         stored = self._metadata.row_group(number)
         columns = [at for at in range(stored.num_columns) if _is_dictionary_encoded(stored.column(at))]
         return self._open_reader(read_dictionary=columns)
@@ -186,7 +190,10 @@ def _read_row_group(reader: Any, group: int, rows: int, columns: list[str] | Non
 
 
 def _sample_largest_value_bytes(reader: Any, group: int, chunk: Any) -> int:
-    """Return the size of the largest text in a column chunk's dictionary, or else among its first values."""
+    """Estimate the size in bytes of the largest text or binary value in a Parquet column chunk.
+
+    Measure the chunk's dictionary if it has one, and otherwise its first values. Return 0 for other types.
+    """
     if chunk.physical_type != "BYTE_ARRAY" or _has_only_nulls(chunk):
         return 0
     for rows, reads in ((1, 1), (_VALUE_SIZE_SAMPLE_ROWS, None)):  # the first rows may be empty
@@ -203,13 +210,17 @@ def _has_only_nulls(chunk: Any) -> bool:
 
 
 def _is_dictionary_encoded(chunk: Any) -> bool:
-    """Return whether Arrow can read a column chunk as the dictionary in which it stores text or bytes."""
+    """Return whether a Parquet column chunk has text or bytes that Arrow can read as a dictionary array."""
     encodings = " ".join(chunk.encodings)
     return chunk.physical_type == "BYTE_ARRAY" and "DICTIONARY" in encodings and "DELTA" not in encodings
 
 
 def _restore_int96_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> Any:
-    """Restore the nanosecond digits of INT96 timestamps. `wrapped` has the timestamps in nanoseconds, modulo 2^64."""
+    """Return the batch with nanosecond digits added to its INT96 timestamps, which were read in microseconds.
+
+    `wrapped` has the same columns read in nanoseconds, which overflow modulo 2^64. A column that gains
+    digits becomes text. `is_from_arrow` says whether Arrow wrote the file.
+    """
     for name in wrapped.schema.names:
         micros = batch[name].cast(pa.timestamp("us")).view(pa.int64())
         nanos = wrapped[name].view(pa.int64())

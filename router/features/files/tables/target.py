@@ -92,12 +92,18 @@ class TargetTable:
         return self.columns.get(casefold_identifier(name))
 
     def target_type_for_column(self, name: str, options: TableLoadOptions) -> TargetType | None:
-        """Return the type that a source column must be converted to, or None if it is inferred from the values."""
+        """Return the type that a source column must be converted to, or None if it is inferred from the values.
+
+        The `types` option takes precedence over the column's declared type in the table.
+        """
         column = self.column(name)
         return options.requested_column_type(name) or (column.target_type if column else None)
 
     def should_load_column(self, name: str) -> bool:
-        """Return whether to load a column of the source. Raise `ParameterError` if the table lacks the column."""
+        """Return whether to load a column of the source. Only the table's generated columns are skipped.
+
+        Raise `ParameterError` if the table exists and lacks the column.
+        """
         if (column := self.column(name)) is not None:
             return not column.is_generated
         if self.columns:

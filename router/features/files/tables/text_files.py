@@ -58,9 +58,10 @@ class TextFile:
             return file.read(_FORMAT_DETECTION_BYTES)
 
     def choose_encoding(self, given: str | None, notes: list[str]) -> None:
-        """Set the encoding that `open` uses, from the byte order mark, `given` or the content, in that order.
+        """Choose the text encoding that `open` uses.
 
-        Raise `ParameterError` if the content must decide, and is not UTF-8, UTF-16 or Windows-1252.
+        A byte order mark takes precedence over `given`, the encoding that the user named. With neither,
+        detect UTF-8, UTF-16 or Windows-1252 from the content, and raise `ParameterError` if none fits.
         """
         head = self.read_first_bytes()
         if marked := next((name for mark, name in _BYTE_ORDER_MARKS if head.startswith(mark)), None):

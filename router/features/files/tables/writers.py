@@ -96,7 +96,8 @@ def _to_json_value(value: Value) -> object:
 class ParquetWriter:
     """Writes a table as Parquet.
 
-    The rows wait in `spool` until `finish`, because a Parquet column has one type and a SQLite column need not.
+    A Parquet column has one type, but the types in a SQLite column are known only after its last row.
+    The rows are therefore kept in the temporary file `spool` until `finish`.
 
     `columns` has the type to use for each column that turns out to hold only NULL.
     """

@@ -129,7 +129,10 @@ class XlsxSource:
                 return True
 
     def _detect_columns(self, sample: Sequence[Sequence[Cell]], sheet: Sheet) -> tuple[dict[int, str], int]:
-        """Return the name of each column by its number, and the number of the first row below the header."""
+        """Find the table's header in `sample`, the first rows of the sheet.
+
+        Return the column names by sheet column number, and the number of the first data row.
+        """
         options = msgspec.structs.replace(self._load_options, delimiter="\t", quotes=False)
         texts = {row[0].row: {one.column: self._cell_text(one) for one in row} for row in sample}
         texts = {number: row for number, row in texts.items() if any(map(str.strip, row.values()))}
@@ -162,7 +165,7 @@ class XlsxSource:
         return dict(zip(numbers, names, strict=True)), top + options.header
 
     def _cell_text(self, cell: Cell) -> str:
-        """Return a cell as text, for finding and naming the columns."""
+        """Return a cell's value as text for header detection, with dates and times in ISO 8601."""
         value = cell.value
         if type(value) in (int, float) and (form := _classify_number_format(cell.number_format)) in (
             _NumberFormatKind.DATE,

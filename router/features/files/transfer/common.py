@@ -117,7 +117,8 @@ class TransferRequestSender:
     async def send(self, request: TransferRequest, seconds: float | None = None) -> TransferReply | None:
         """Send an export or import request, and return the response without checking its type.
 
-        Raise `NoReply` if none arrives. `seconds` overrides the timeout.
+        Raise `NoReply` if no response arrives within `seconds`. The default is
+        `TRANSFER_PART_TIMEOUT_SECONDS` or the time until the transfer's deadline, whichever is shorter.
         """
         self.cancellation_token.raise_if_cancelled_or_expired()
         given = (
@@ -154,7 +155,10 @@ async def run_transfer_with_restarts(
 
 @contextlib.asynccontextmanager
 async def close_transfer_on_exit(peer: TransferRequestSender, transfer: str) -> AsyncGenerator[None]:
-    """Send `CloseTransfer` to the actor when the `with` block ends, even after an error or a cancellation."""
+    """Tell the primary or replica to release the export or import with the id `transfer` when the block ends.
+
+    The request is sent even after an error or a cancellation.
+    """
     try:
         yield
     finally:
@@ -166,7 +170,10 @@ async def close_transfer_on_exit(peer: TransferRequestSender, transfer: str) -> 
 
 
 async def run_with_bounded_concurrency(jobs: Iterable[Coroutine[object, object, None]]) -> None:
-    """Run the jobs a few at a time, starting them in order. The first failure cancels the others."""
+    """Run the coroutines, at most `MAX_TRANSFER_PARTS_IN_FLIGHT` at a time, starting them in order.
+
+    The first failure cancels the others and is raised.
+    """
     running: set[asyncio.Task[None]] = set()
     loop = asyncio.get_running_loop()
     try:
@@ -197,10 +204,11 @@ async def _wait_for_any_task_to_end(running: set[asyncio.Task[None]]) -> set[asy
 
 
 async def run_on_thread(work: Callable[[], ResultT], stop: CancellationToken | None = None) -> ResultT:
-    """Run a function on a thread, and return its result.
+    """Run `work` on a thread, and return its result.
 
-    If the caller is cancelled, this cancels `stop` and waits for the function, so that no work is left running. Pass no
-    `stop` for a short function whose cancellation must not end the rest of the transfer.
+    If the calling task is cancelled, this cancels the token `stop` and waits for `work` to end, so that
+    nothing is left running. The whole export or import shares that token. Omit it for a short function
+    whose cancellation must not end the rest of the transfer.
     """
     task = asyncio.ensure_future(threads.run_in_thread(work))
     try:

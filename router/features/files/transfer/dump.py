@@ -65,11 +65,13 @@ class _DumpedTable(NamedTuple):
 def dump_database(
     database: Path, selection: DumpSelection, should_stop: Callable[[], bool] = lambda: False
 ) -> Iterator[str]:
-    """Yield the SQL statements that recreate a database, each with its semicolon. Blocks, and holds one row in memory.
+    """Yield the SQL statements that recreate a database, each with its semicolon.
+
+    This blocks the calling thread, and holds one row in memory at a time.
 
     Args:
-        database: A private copy of the database. Its vector indexes are removed.
-        selection: What to include.
+        database: A disposable copy of the database file. This function drops its vector indexes.
+        selection: The tables to dump, and whether to include their schema and their rows.
         should_stop: Polled during long scans.
 
     Raises:
@@ -224,9 +226,9 @@ def _virtual_table_statements(tables: Sequence[_DumpedTable]) -> Iterator[str]:
 def _vector_index_statements(
     indexes: Sequence[VectorIndexRequest], selection: DumpSelection
 ) -> Iterator[str]:
-    """Yield the SQL that rebuilds the vector indexes.
+    """Yield the SQL that makes raylite rebuild the vector indexes when the dump is imported.
 
-    An index's trained model derives from the rows, so the dump treats it as data rather than schema.
+    An index's trained model derives from the rows, so a dump without rows omits the model.
     """
     selected = [one for one in indexes if selection.includes_schema and selection.includes_table(one.table)]
     if selected:
@@ -247,9 +249,13 @@ def _autoincrement_statements(connection: Connection, tables: Sequence[_DumpedTa
         if row[0] in selected
     ]
     if counters:
-        yield f"DELETE FROM {_SQLITE_SEQUENCE_TABLE} WHERE name IN ({', '.join(sql_literal(name) for name, _ in counters)});"
+        counted_tables = ", ".join(sql_literal(name) for name, _ in counters)
+        yield f"DELETE FROM {_SQLITE_SEQUENCE_TABLE} WHERE name IN ({counted_tables});"
     for name, counter in counters:
-        yield f'INSERT INTO "{_SQLITE_SEQUENCE_TABLE}" ("name","seq") VALUES({sql_literal(name)},{sql_literal(counter)});'
+        yield (
+            f'INSERT INTO "{_SQLITE_SEQUENCE_TABLE}" ("name","seq") '
+            f"VALUES({sql_literal(name)},{sql_literal(counter)});"
+        )
 
 
 def _insert_statements(connection: Connection, table: _DumpedTable, *, keeps_rowids: bool) -> Iterator[str]:
@@ -275,7 +281,7 @@ def _insert_statements(connection: Connection, table: _DumpedTable, *, keeps_row
 def _dumped_value_to_sql_literal(value: Value) -> str:
     """Format a value that the dump's SELECT returned as an SQL literal.
 
-    The dump selects text as bytes, and a blob as hexadecimal text.
+    That SELECT returns TEXT as `bytes`, because it need not be valid UTF-8, and a BLOB as a hex `str`.
     """
     if isinstance(value, bytes):
         return text_literal(value)

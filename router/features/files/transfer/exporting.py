@@ -87,7 +87,10 @@ class Exporter:
         return Exported(str(path), size, bookmark, actor)
 
     async def _download_from_nearest_actor(self, image: Path) -> tuple[str, str]:
-        """Download the database from the nearest actor that can supply it. Return that actor and the bookmark."""
+        """Download a snapshot into the file `image`, from the nearest primary or replica that can supply it.
+
+        Return that actor's name and the snapshot's bookmark.
+        """
         last: Error = Unreachable(
             f"database {self._router.name!r}", "no primary or replica is available for the export"
         )

@@ -70,7 +70,10 @@ def has_gzip_suffix(path: Path) -> bool:
 
 
 def choose_database_export_format(path: Path, requested: str | None) -> TransferFormat:
-    """Return the requested format, or else the one that the suffix implies. Raise `ParameterError` if unsupported."""
+    """Return the export format: `requested` if it is given, or else the one that the path's suffix implies.
+
+    Raise `ParameterError` for a format other than SQL or SQLite, or a compression other than gzip.
+    """
     suffix = (Path(path.stem) if has_gzip_suffix(path) else path).suffix.lower()
     if suffix in _UNSUPPORTED_COMPRESSION_SUFFIXES:
         raise ParameterError(
@@ -116,9 +119,9 @@ def detect_import_format(name: str, head: bytes, encoding: str) -> TransferForma
 
 
 def _guess_tabular_file_format(name: str, text: str) -> str | None:
-    """Guess the table format, such as CSV or JSON, of a file that cannot be SQL.
+    """Guess a file's tabular format, such as CSV or JSON, from its name and the start of its text.
 
-    A misspelled SQL keyword is left for SQLite to report.
+    Return None if the file may be SQL, so that SQLite reports any misspelled keyword.
     """
     has_keyword = first_word(text) in _SQL_STATEMENT_START_KEYWORDS and not _CSV_HEADER_PATTERN.match(text)
     if has_keyword or is_empty_sql(text) or text.lstrip().startswith(("--", "/*")):

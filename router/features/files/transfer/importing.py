@@ -111,7 +111,10 @@ class Importer:
         *,
         keeps_results: bool = False,
     ) -> ImportCommitted:
-        """Upload a regular file unchanged, and have the primary apply it."""
+        """Upload a file without converting it, have the primary import it, and return the primary's response.
+
+        Error messages call the file `name`. With `keeps_results`, the response has the statements' results.
+        """
         size, digest = await run_on_thread(
             partial(self._file_size_and_digest, path), self._cancellation_token
         )
@@ -155,7 +158,10 @@ class Importer:
     async def _apply_uploaded_file(
         self, peer: TransferRequestSender, request: RunImport, size: int
     ) -> ImportCommitted:
-        """Have the primary apply the uploaded file. From here on, a lost response means an unknown outcome."""
+        """Have the primary import the uploaded file, and return its response.
+
+        Raise `OutcomeUnknown` if the response is lost, because the import may have committed.
+        """
         running = asyncio.ensure_future(
             peer.send(request, request.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS)
         )
@@ -182,7 +188,10 @@ class Importer:
         size: int,
         running: asyncio.Future[TransferReply | None],
     ) -> None:
-        """Ask the primary for the import's progress once, and report any response. Return early if the import ends."""
+        """Poll the primary once for the import's progress, and pass it to the progress callback.
+
+        Return early if `running`, the import request, completes.
+        """
         asked = asyncio.ensure_future(
             peer.send_read_only_request(WatchImport(request.transfer_id), ImportProgress)
         )

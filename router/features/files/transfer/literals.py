@@ -52,7 +52,10 @@ def _hex_text_literal(data: bytes) -> str:
 
 
 def _unused_line_break_placeholder(value: str, name: str) -> str:
-    """Return a placeholder that does not occur in the text, and cannot arise in it by substitution."""
+    """Return a string, based on `name`, that stands for a line break in the SQL literal for `value`.
+
+    It does not occur in `value` and cannot arise by substitution, so `replace()` restores the exact text.
+    """
     placeholder, number = name, 0
     while placeholder in value:
         placeholder, number = f"({name}{number})", number + 1

@@ -94,10 +94,12 @@ class ExportDestination:
 
 @contextlib.contextmanager
 def temporary_path_beside(path: Path) -> Generator[Path]:
-    """Yield an unused path in the same folder as `path`, and delete any file at that path at the end.
+    """Yield an unused temporary path in the folder of `path`, for a file that will replace `path`.
+
+    Any file at the temporary path is deleted when the block ends.
 
     Raises:
-        ParameterError: `path` has a WAL or a journal, which SQLite would apply to the file that replaces it.
+        ParameterError: `path` has a WAL or a journal, which SQLite would apply to its replacement.
     """
     for end in ("-wal", "-journal"):
         left = path.with_name(f"{path.name}{end}")
@@ -130,7 +132,10 @@ def fsync_and_rename(temporary: Path, path: Path) -> int:
 
 
 def _resolve_export_path(path: Path) -> Path:
-    """Return the file that an export replaces. Symbolic links are followed, so that they stay links."""
+    """Return the real path of an export's output file, so that a symlink's target is replaced, not the link.
+
+    Raise `ParameterError` if its directory is missing, or if it exists and is not a regular file.
+    """
     target = Path(os.path.realpath(path))
     if not os.path.isdir(target.parent):
         raise ParameterError(f"cannot export to {path}: there is no directory {target.parent}")

@@ -92,7 +92,7 @@ def copy_stream_to_file(
 
 
 def copy_file_to_stream(source: Path, stream: Path, stop: CancellationToken) -> None:
-    """Copy a file into a stream."""
+    """Write the file `source` to the pipe, device or inherited file descriptor at the path `stream`."""
     size = 0
     try:
         descriptor = _open_stream(stream, os.O_WRONLY, stop)

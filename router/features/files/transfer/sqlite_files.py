@@ -63,7 +63,10 @@ def copy_database(path: Path, name: str, target: Path, stop: CancellationToken) 
 
 
 def drop_change_feed(path: Path) -> None:
-    """Remove the change feed from an exported file, as a SQL dump does. The feed holds deleted rows. Blocks."""
+    """Remove the change feed (raylite's log of row changes) from an exported SQLite file. Blocks.
+
+    The feed would reveal deleted rows. An SQL dump omits it too.
+    """
     try:
         with contextlib.closing(apsw.Connection(str(path))) as connection:
             connection.pragma("journal_mode", "OFF")
@@ -95,7 +98,7 @@ def replace_vector_indexes_with_definitions(path: Path, stop: CancellationToken)
 
 
 def _vacuum_into_raylite_page_format(path: Path, target: Path, stop: CancellationToken) -> None:
-    """Rewrite the database with raylite's page size and no reserved bytes."""
+    """Copy a database to `target` with VACUUM INTO, using raylite's page size and no reserved page bytes."""
     try:
         source = apsw.Connection(
             str(path.absolute()), flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI
