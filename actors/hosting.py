@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 
 from raylite.actors.features.calls.pool import FunctionProcessPool
 from raylite.actors.features.live.budget import LiveQueryCpuBudget
-from raylite.actors.scheduler.resources import SqlResources
+from raylite.actors.scheduler.resources import SqlExecutionResources
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.config import Config
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessContext:
+class SharedProcessResources:
     """The threads, child processes and budgets that all primaries and replicas of one process share.
 
     A host actor hands the same object to all its primaries and replicas. A dedicated actor creates its own.
@@ -27,27 +27,31 @@ class ProcessContext:
     """
 
     host: ActorService | None
-    sql_resources: SqlResources
+    sql_resources: SqlExecutionResources
     function_process_pool: FunctionProcessPool
     live_query_cpu_budget: LiveQueryCpuBudget = field(default_factory=LiveQueryCpuBudget)
 
     @classmethod
     def for_dedicated_actor(
         cls, name: str, config: Config, crash: Callable[[BaseException], None]
-    ) -> ProcessContext:
+    ) -> SharedProcessResources:
         """Create the threads and process pools for a primary or replica that has a process to itself.
 
-        See `SqlResources.for_dedicated_actor` for the arguments.
+        See `SqlExecutionResources.for_single_database_actor` for the arguments.
         """
         return cls(
-            None, SqlResources.for_dedicated_actor(name, config, crash), FunctionProcessPool(config, 1)
+            None,
+            SqlExecutionResources.for_single_database_actor(name, config, crash),
+            FunctionProcessPool(config, 1),
         )
 
     @classmethod
-    def for_host(cls, host: ActorService) -> ProcessContext:
+    def for_host(cls, host: ActorService) -> SharedProcessResources:
         """Create the context that all primaries and replicas in a host actor share."""
         config = host.settings.config
-        resources = SqlResources.for_host(host.name, config, host.environment.crash)
+        resources = SqlExecutionResources.for_shared_host_actor(
+            host.name, config, host.environment.crash_and_restart_actor
+        )
         return cls(host, resources, FunctionProcessPool(config, limits.CALL_PROCESSES))
 
     async def stop_unless_owned_by_host(self) -> None:

@@ -81,7 +81,9 @@ class Http:
 async def measure(console: Console, port: int) -> list[Turns]:
     """Runs everything and prints it."""
     await raylite.connect_async("bench", create=True)
-    (base,) = await gateway.ensure_gateways_running(GatewayOptions("127.0.0.1", port, "", insecure=True))
+    (base,) = await gateway.ensure_gateways_running(
+        GatewayOptions("127.0.0.1", port, "", allows_unauthenticated=True)
+    )
     url = f"{base}/d1/bench"
     both = [
         Http("raylite", "flushed by 3 of 5 followers", url),

@@ -73,7 +73,7 @@ def _format_bookmark(bookmark: Bookmark) -> str:
     return f"{bookmark.epoch:08x}-{high:08x}-{low:08x}-{bookmark.history.hex()}{bookmark.digest.hex()}"
 
 
-def initial_bookmark(database_id: str) -> Bookmark:
+def empty_log_bookmark(database_id: str) -> Bookmark:
     """Return the bookmark of a database's empty log: epoch 0, sequence 0 and a digest of the database's id."""
     raw = database_id.encode()
     history = blake2b(raw, digest_size=DATABASE_ID_HASH_BYTES, person=b"raylite-history").digest()

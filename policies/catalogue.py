@@ -11,7 +11,7 @@ import msgspec
 from raylite.policies.freshness import ActorHealth
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RecoveryPoint
-from raylite.policies.system import primary_name, replica_name
+from raylite.policies.system import primary_actor_name, replica_actor_name
 
 
 class DatabaseState(enum.StrEnum):
@@ -49,11 +49,11 @@ class Fork(msgspec.Struct, frozen=True):
 
 
 class ActorPlacement(msgspec.Struct, frozen=True):
-    """Where a primary or replica runs. `host` names its host actor, or is "" if it has its own Ray actor."""
+    """Where a primary or replica runs. `host_actor` names its host actor, or is "" if it has its own Ray actor."""
 
     actor: str
     region: str
-    host: str = ""
+    host_actor: str = ""
 
 
 class RouteEntry(msgspec.Struct, frozen=True):
@@ -77,11 +77,11 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         region: The region of the primary.
         replica_regions: The regions that have a replica, or get one on demand.
         replication: "auto", "disabled" or a comma-separated list of regions.
-        created_us: The time of creation, as Unix time in microseconds.
+        created_at_unix_us: The time of creation, as Unix time in microseconds.
         fork_origin: The origin of a fork.
         is_hibernating: Whether the database has no actors until it is next used. It follows from `state`.
-        last_recovery: The last recovery from cold storage.
-        placement: The `PlacementMode` that was set for this database.
+        last_cold_storage_recovery: The last recovery from cold storage.
+        placement_mode: The `PlacementMode` that was set for this database.
         hosts_by_actor: The host of each primary or replica that runs in a shared host, by actor name.
         on_demand_regions: The regions in `replica_regions` whose replica has not started yet.
     """
@@ -92,11 +92,11 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     region: str
     replica_regions: tuple[str, ...]
     replication: str
-    created_us: int
+    created_at_unix_us: int
     fork_origin: Fork | None = None
     is_hibernating: bool = False
-    last_recovery: RecoveryPoint | None = None
-    placement: str = "auto"
+    last_cold_storage_recovery: RecoveryPoint | None = None
+    placement_mode: str = "auto"
     hosts_by_actor: dict[str, str] = {}
     on_demand_regions: tuple[str, ...] = ()
     state: DatabaseState = DatabaseState.ACTIVE
@@ -104,7 +104,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     @property
     def primary_host_actor(self) -> str:
         """The name of the host actor that runs the primary, or "" if it has its own Ray actor or is not running."""
-        return self.hosts_by_actor.get(primary_name(self.name), "")
+        return self.hosts_by_actor.get(primary_actor_name(self.name), "")
 
     @property
     def host_actor_by_primary_or_replica(self) -> dict[str, str]:
@@ -115,7 +115,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         if self.state is not DatabaseState.ACTIVE:
             return {}
         route = self.route
-        return {one.actor: one.host for one in (route.primary, *route.replicas)}
+        return {one.actor: one.host_actor for one in (route.primary, *route.replicas)}
 
     def with_state(self, state: DatabaseState) -> DatabaseEntry:
         """Return a copy of this catalogue entry in `state`, with no primary or replica assigned to a host actor.
@@ -135,10 +135,10 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         that of its host actor. If it omits the primary, all assignments are cleared. Otherwise, an omitted
         replica starts only when a session first reads in its region.
         """
-        primary = primary_name(self.name)
+        primary = primary_actor_name(self.name)
         if primary not in hosts:
             return msgspec.structs.replace(self, hosts_by_actor={}, on_demand_regions=())
-        regions = {replica_name(self.name, region): region for region in self.replica_regions}
+        regions = {replica_actor_name(self.name, region): region for region in self.replica_regions}
         kept = {actor: host for actor, host in hosts.items() if actor == primary or actor in regions}
         on_demand = tuple(region for actor, region in regions.items() if actor not in kept)
         return msgspec.structs.replace(self, hosts_by_actor=kept, on_demand_regions=on_demand)
@@ -154,12 +154,12 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
             return ActorPlacement(actor, region, self.hosts_by_actor.get(actor, ""))
 
         started = (region for region in self.replica_regions if region not in self.on_demand_regions)
-        replicas = tuple(placed(replica_name(self.name, region), region) for region in started)
-        primary = placed(primary_name(self.name), self.region)
+        replicas = tuple(placed(replica_actor_name(self.name, region), region) for region in started)
+        primary = placed(primary_actor_name(self.name), self.region)
         return RouteEntry(self.database_id, self.name, primary, replicas, self.on_demand_regions)
 
 
-class DatabasePage(msgspec.Struct, frozen=True):
+class PageOfDatabaseEntries(msgspec.Struct, frozen=True):
     """One page of the list of databases, sorted by name. `total_matches` counts the matches on all pages."""
 
     entries: tuple[DatabaseEntry, ...]
@@ -169,20 +169,20 @@ class DatabasePage(msgspec.Struct, frozen=True):
 class RoutingTable(msgspec.Struct, frozen=True):
     """The primary and replicas of each database by name, either complete or as a change to an earlier table.
 
-    A table with a higher version replaces one with a lower version from the same `source_process`.
+    A table with a higher version replaces one with a lower version from the same `sender_process_id`.
 
     Attributes:
-        pickled_policy: A pickled routing policy, or b"" for the default.
+        pickled_routing_policy: A pickled routing policy, or b"" for the default.
         health_by_actor: The health of the actors that were polled, by name.
-        source_process: The id of the routing actor's process that sent the table, or "" for the registry.
+        sender_process_id: The id of the routing actor's process that sent the table, or "" for the registry.
         base_version: The version to which this change applies, or 0 for a complete table.
         removed_databases: The databases that no longer have a route.
     """
 
     version: int
     routes: dict[str, RouteEntry]
-    pickled_policy: bytes = b""
+    pickled_routing_policy: bytes = b""
     health_by_actor: dict[str, ActorHealth] = {}
-    source_process: str = ""
+    sender_process_id: str = ""
     base_version: int = 0
     removed_databases: tuple[str, ...] = ()

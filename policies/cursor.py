@@ -11,7 +11,7 @@ import msgspec
 from raylite.policies.query import Failure
 
 
-class FetchCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class FetchCursorBatchRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A request for one batch of a cursor's rows. Batches are numbered from 0.
 
     The request lets the server discard all earlier batches, and is safe to repeat.
@@ -23,13 +23,13 @@ class FetchCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
     batch_number: int
 
 
-class RenewCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class CursorKeepaliveRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A request that keeps a server-side cursor from expiring. The response is empty."""
 
     cursor_id: str
 
 
-class CloseCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class CloseCursorRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A request to stop a server-side cursor's statement and discard its rows. The response is empty."""
 
     cursor_id: str
@@ -49,4 +49,4 @@ class CursorBatch(msgspec.Struct, frozen=True, array_like=True, tag=True):
     error: Failure | None = None
 
 
-CursorRequest = FetchCursor | RenewCursor | CloseCursor
+CursorRequest = FetchCursorBatchRequest | CursorKeepaliveRequest | CloseCursorRequest

@@ -25,7 +25,7 @@ class ActorHealth(msgspec.Struct, frozen=True):
     lag_ms: float | None = None
 
 
-class CommitHistory:
+class CommitTimeSamples:
     """Samples of the bookmarks that one database's primary has committed, with the times at which they were seen.
 
     Invariant: both bookmarks and times increase. When there are too many samples, every second one is dropped, which

@@ -30,7 +30,7 @@ class HeadStatus(msgspec.Struct, frozen=True):
     actors: tuple[str, ...]
 
 
-def head_status(gcs_storage: str, head_actors: list[str], worker_seconds: list[int]) -> HeadStatus:
+def build_head_node_status(gcs_storage: str, head_actors: list[str], worker_seconds: list[int]) -> HeadStatus:
     """Return a `HeadStatus`, which says what happens to raylite's actors if Ray's head node fails.
 
     `worker_seconds` has the GCS reconnect timeout of each worker node that runs an actor.

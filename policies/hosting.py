@@ -11,11 +11,11 @@ import enum
 import msgspec
 
 from raylite.policies.errors import ParameterError
-from raylite.policies.system import PrimaryConfig, ReplicaConfig, primary_name, replica_name
+from raylite.policies.system import PrimaryConfig, ReplicaConfig, primary_actor_name, replica_actor_name
 
 HOST_ACTOR_NAME_PREFIX = "host:"
 ASSIGNMENT_VERSION_COUNTER_BITS = 32
-"""The number of low bits of `HostAssignments.version` that count messages.
+"""The number of low bits of `HostActorAssignments.version` that count messages.
 
 The higher bits hold the registry's epoch.
 """
@@ -42,7 +42,7 @@ class PlacementMode(enum.StrEnum):
         raise ParameterError(f"{text!r} is not a placement", "Use auto, dedicated or shared.")
 
 
-class HostAssignments(msgspec.Struct, frozen=True):
+class HostActorAssignments(msgspec.Struct, frozen=True):
     """The registry's instruction to start or stop primaries and replicas in a host actor, which runs many.
 
     The registry assigns `version` after committing a change, and before it reads the catalogue for a
@@ -55,7 +55,7 @@ class HostAssignments(msgspec.Struct, frozen=True):
         actors_to_close: The names of the primaries and replicas to stop.
         is_complete_list: Whether `actors_to_open` lists all that the host actor should run. The listed
             ones then start gradually, and all others stop.
-        full_list_request_id: The `HostReport.full_list_request_id` that a complete list responds to, or 0.
+        full_list_request_id: The `HostActorLoadReport.full_list_request_id` that a complete list responds to, or 0.
     """
 
     version: int
@@ -65,48 +65,49 @@ class HostAssignments(msgspec.Struct, frozen=True):
     full_list_request_id: int = 0
 
 
-class HostReport(msgspec.Struct, frozen=True):
+class HostActorLoadReport(msgspec.Struct, frozen=True):
     """A host actor's report to the registry on its capacity, load and problems.
 
     A guest is a primary or replica that runs in the host actor. Guests are identified by actor name.
 
     Attributes:
-        capacity: The number of guests for which the host actor has resources.
+        max_hosted_actors: The number of guests for which the host actor has resources.
         full_list_request_id: Not 0 if the host actor needs a complete list of its guests, because it is new
             or a guest has failed.
-        stuck_actors: Guests with a thread that cannot be stopped. Only the end of the host process frees
+        actors_stuck_stopping: Guests with a thread that cannot be stopped. Only the end of the host process frees
             their resources.
-        idle_actors: The guests that have been idle longest, with their idle time in seconds, longest first.
-        busy_actors: The busiest guests, with their queries per second, busiest first.
+        longest_idle_actors_and_seconds: The guests that have been idle longest, with their idle time in seconds,
+            longest first.
+        busiest_actor_query_rates: The busiest guests, with their queries per second, busiest first.
         unresponsive_followers: The followers that do not respond to this host actor.
     """
 
-    capacity: int
+    max_hosted_actors: int
     full_list_request_id: int = 0
-    stuck_actors: tuple[str, ...] = ()
-    idle_actors: tuple[tuple[str, float], ...] = ()
-    busy_actors: tuple[tuple[str, float], ...] = ()
+    actors_stuck_stopping: tuple[str, ...] = ()
+    longest_idle_actors_and_seconds: tuple[tuple[str, float], ...] = ()
+    busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
     unresponsive_followers: tuple[str, ...] = ()
 
 
-class GuestBookmarks(msgspec.Struct, frozen=True):
+class HostedActorBookmarkChanges(msgspec.Struct, frozen=True):
     """The bookmarks of a host actor's primaries and replicas that have changed since the caller's last poll.
 
-    The bookmark of a closed primary or replica is "". The caller passes `version` and `source_process` to
-    its next poll. A version is meaningful only to the host process that `source_process` identifies.
+    The bookmark of a closed primary or replica is "". The caller passes `version` and `sender_process_id` to
+    its next poll. A version is meaningful only to the host process that `sender_process_id` identifies.
     """
 
-    source_process: str
+    sender_process_id: str
     version: int
-    bookmarks: dict[str, str]
+    changed_bookmarks_by_actor: dict[str, str]
 
 
-class GuestMissing(msgspec.Struct, frozen=True):
+class ActorNotHostedReply(msgspec.Struct, frozen=True):
     """A host actor's response to a call that is addressed to a primary or replica which it does not run."""
 
 
 def registry_epoch_from_version(version: int) -> int:
-    """Return the registry's epoch, which is stored in the high bits of a `HostAssignments.version`."""
+    """Return the registry's epoch, which is stored in the high bits of a `HostActorAssignments.version`."""
     return version >> ASSIGNMENT_VERSION_COUNTER_BITS
 
 
@@ -118,8 +119,8 @@ def host_actor_name(region: str, number: int) -> str:
 def primary_or_replica_name(config: PrimaryOrReplicaConfig) -> str:
     """Return the name of the primary or replica that has this configuration."""
     if isinstance(config, PrimaryConfig):
-        return primary_name(config.database)
-    return replica_name(config.database, config.region)
+        return primary_actor_name(config.database)
+    return replica_actor_name(config.database, config.region)
 
 
 def is_primary_or_replica(actor: str) -> bool:

@@ -63,18 +63,18 @@ MAX_UNCOMMITTED_LOG_CHUNKS = 4096
 """Maximum number of log chunks that may wait for a quorum. Above it, the thread that runs writes pauses."""
 FOLLOWER_LOG_BYTES_PER_READ = 4 << 20
 """Size of the log data that one request reads from a follower."""
-LEASE_SECONDS = 2.0
+MIN_LEADER_LEASE_SECONDS = 2.0
 """The shortest leader lease of a primary that an operator can set.
 
 Heartbeats and failure detection are sized for it.
 """
 LEASE_CLOCK_DRIFT_SECONDS = 0.2
 """Margin by which a primary treats its lease as shorter than the followers do, to allow for clock drift."""
-HEARTBEAT_SECONDS = 0.3
+LEADER_HEARTBEAT_INTERVAL_SECONDS = 0.3
 """Interval at which a leader sends heartbeats to its peers."""
 PRIMARY_TICK_SECONDS = 0.1
 """Interval at which a primary checks its heartbeats and deadlines."""
-QUORUM_CHECK_CACHE_SECONDS = LEASE_SECONDS / 8
+QUORUM_CHECK_CACHE_SECONDS = MIN_LEADER_LEASE_SECONDS / 8
 """Time for which a primary reuses a successful check that a quorum of followers responds."""
 PEER_UNRESPONSIVE_SECONDS = 1.5
 """Time without a response after which a follower counts as unresponsive."""
@@ -158,7 +158,7 @@ READ_ATTEMPT_SECONDS = 5.0
 """Time without a response after which the client also sends a read to another replica or the primary."""
 ROUTE_LOOKUP_TIMEOUT_SECONDS = 1.0
 """Time that the routing actor has to return a database's route. A client that needs it then asks the registry."""
-PRIMARY_UNRESPONSIVE_SECONDS = 2 * LEASE_SECONDS
+PRIMARY_UNRESPONSIVE_SECONDS = 2 * MIN_LEADER_LEASE_SECONDS
 """Time without a response after which a primary is reported to the registry as missing."""
 SQL_CACHE_ENTRIES = 4096
 """Number of entries in a cache that is keyed by SQL."""
@@ -290,7 +290,7 @@ STAGED_ROWS_EXPIRY_SECONDS = 48 * 3600.0
 """Time without a write after which the staged rows of an unfinished `write_dataset` call count as abandoned."""
 
 # HTTP
-HTTP_PORT = 8787
+DEFAULT_HTTP_GATEWAY_PORT = 8787
 """Default port of a gateway."""
 HTTP_BODY_BYTES = 32 << 20
 """Maximum size of a request body."""
@@ -653,8 +653,8 @@ MAX_MULTI_DATABASE_CONCURRENCY = 256
 Each of these databases must be running, so the number is below a shared host's capacity.
 """
 
-assert LEASE_CLOCK_DRIFT_SECONDS < LEASE_SECONDS / 2
-assert HEARTBEAT_SECONDS * 4 < LEASE_SECONDS
+assert LEASE_CLOCK_DRIFT_SECONDS < MIN_LEADER_LEASE_SECONDS / 2
+assert LEADER_HEARTBEAT_INTERVAL_SECONDS * 4 < MIN_LEADER_LEASE_SECONDS
 assert MAX_LOG_CHUNK_BYTES <= MAX_APPEND_MESSAGE_BYTES <= MAX_INFLIGHT_BYTES_PER_PEER <= IN_MEMORY_LOG_BYTES
 assert FOLLOWER_LOG_BYTES_PER_READ >= MAX_LOG_CHUNK_BYTES
 assert BOOKMARK_WAIT_SECONDS < CONFIRM_SECONDS

@@ -11,7 +11,7 @@ from raylite.policies import limits
 _CachedValueT = TypeVar("_CachedValueT")
 
 
-class SqlCache(OrderedDict[str, _CachedValueT]):
+class BoundedStringKeyCache(OrderedDict[str, _CachedValueT]):
     """A cache keyed by SQL text, which keeps the `capacity` most recently stored entries.
 
     A lookup does not change their order.

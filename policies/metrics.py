@@ -16,12 +16,12 @@ HOST_ACTOR_DATABASE_LABEL_VALUE: Final = "_hosted"
 """The `database` label of a host's metrics. No user's database can have this name."""
 
 _QUERY_SERVING_ROLES: Final = "primary, replica, host"
-_WRITING_ROLES: Final = "primary, host"
+_WRITE_SERVING_ACTOR_ROLES: Final = "primary, host"
 _QUERY_LATENCY_DESCRIPTION: Final = (
     "latency of successful queries, from arrival to response, including the quorum wait"
 )
 
-METRICS: Final = {
+METRIC_INFO_BY_NAME: Final = {
     "raylite_queries_total": MetricInfo(
         _QUERY_SERVING_ROLES, "Queries that succeeded, plus those in `raylite_errors_total`."
     ),
@@ -45,17 +45,18 @@ METRICS: Final = {
     "raylite_query_seconds_count": MetricInfo(_QUERY_SERVING_ROLES, "Successful queries."),
     "raylite_queries_under_way": MetricInfo(_QUERY_SERVING_ROLES, "Queries in flight."),
     "raylite_wal_bytes": MetricInfo(_QUERY_SERVING_ROLES, "Size of the SQLite write-ahead log."),
-    "raylite_writes_total": MetricInfo(_WRITING_ROLES, "Committed writes."),
+    "raylite_writes_total": MetricInfo(_WRITE_SERVING_ACTOR_ROLES, "Committed writes."),
     "raylite_quorum_seconds_total": MetricInfo(
-        _WRITING_ROLES, "Total time that writes waited for a quorum after SQLite ran them."
+        _WRITE_SERVING_ACTOR_ROLES, "Total time that writes waited for a quorum after SQLite ran them."
     ),
-    "raylite_database_bytes": MetricInfo(_WRITING_ROLES, "Size of the database."),
+    "raylite_database_bytes": MetricInfo(_WRITE_SERVING_ACTOR_ROLES, "Size of the database."),
     "raylite_epoch": MetricInfo("primary", "The current epoch. It increases with each failover."),
     "raylite_followers_missing": MetricInfo(
-        _WRITING_ROLES, "Additional followers needed for a quorum. 0 while the database has one."
+        _WRITE_SERVING_ACTOR_ROLES, "Additional followers needed for a quorum. 0 while the database has one."
     ),
     "raylite_cold_verified_age_seconds": MetricInfo(
-        _WRITING_ROLES, "Time since a test restore from cold storage was compared with the database."
+        _WRITE_SERVING_ACTOR_ROLES,
+        "Time since a test restore from cold storage was compared with the database.",
     ),
     "raylite_confirm_lag_seconds": MetricInfo(
         "replica, host",

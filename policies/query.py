@@ -55,7 +55,7 @@ class Dialect(enum.StrEnum):
     D1 = "d1"
 
 
-class InternalSqlText(str):
+class RayliteGeneratedSql(str):
     """A string that marks SQL as raylite's own, such as a schema listing. Pass it wherever SQL is accepted.
 
     If a user lowers the result size limits `result_rows` and `result_bytes`, such a query is not affected,
@@ -72,7 +72,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
         rows: For MANY, the parameters of each run.
         batch_bytes: For RUN, the size after which the rest of a read's rows go to a cursor. 0 asks for all rows.
         raw_text: Return each TEXT value with one character for each of its bytes, which need not be valid UTF-8.
-        is_own: Whether raylite wrote the SQL for its own use. See `InternalSqlText`.
+        is_own: Whether raylite wrote the SQL for its own use. See `RayliteGeneratedSql`.
         tables: For RUN, tables whose rows follow those of the SELECT, from the same state. An empty row precedes
             each table. Unlike the parts of a compound SELECT, the tables can have any numbers of columns.
     """
@@ -86,23 +86,23 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
     tables: tuple[str, ...] = ()
 
 
-class Watch(msgspec.Struct, frozen=True, array_like=True):
+class LongPollOptions(msgspec.Struct, frozen=True, array_like=True):
     """The options of a long poll, which is a read query that waits until its result changes.
 
     A long poll without statements waits for any commit.
 
     Attributes:
-        after: The bookmark (log position) that the previous poll returned in `Answer.seen`. The read runs
-            once the primary or replica has a later entry, or at once if this is "".
-        digest: A hash of the results that the client already has, to detect a change, or empty.
-        wait_seconds: The time after which the primary or replica responds without results.
-        run_seconds: The time limit of each run of the read.
+        last_seen_bookmark: The bookmark (log position) that the previous poll returned in `Answer.next_poll_bookmark`.
+            The read runs once the primary or replica has a later entry, or at once if this is "".
+        known_results_digest: A hash of the results that the client already has, to detect a change, or empty.
+        max_wait_seconds: The time after which the primary or replica responds without results.
+        query_timeout_seconds: The time limit of each run of the read.
     """
 
-    after: str
-    digest: bytes
-    wait_seconds: float
-    run_seconds: float
+    last_seen_bookmark: str
+    known_results_digest: bytes
+    max_wait_seconds: float
+    query_timeout_seconds: float
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -147,7 +147,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     only_reads: bool = False
     recalls: tuple[int, int] | None = None
     expect_read: bool = False
-    watch: Watch | None = None
+    watch: LongPollOptions | None = None
 
 
 class StatementMeta(msgspec.Struct, frozen=True, array_like=True):
@@ -194,7 +194,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
         primary: Whether that actor is the primary.
         wrote: Whether at least one statement was not read-only.
         cursor: The id with which to fetch the remaining rows from that actor, or "" if there are none.
-        seen: For a long poll, the position of a log entry that the results certainly include. The next
+        next_poll_bookmark: For a long poll, the position of a log entry that the results certainly include. The next
             poll waits for a later entry.
     """
 
@@ -205,20 +205,20 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
     primary: bool
     wrote: bool
     cursor: str = ""
-    seen: str = ""
+    next_poll_bookmark: str = ""
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The response to a query that failed.
 
     Attributes:
-        error: The name of the exception's class in `policies.errors`.
-        fields: The values from which the client rebuilds the exception.
+        error_class_name: The name of the exception's class in `policies.errors`.
+        error_arguments: The values from which the client rebuilds the exception.
         bookmark: The position of the newest log entry that the query may have seen, or "".
     """
 
-    error: str
-    fields: tuple[str | int | float, ...]
+    error_class_name: str
+    error_arguments: tuple[str | int | float, ...]
     bookmark: str = ""
 
 
@@ -246,6 +246,6 @@ def error_from_failure(failure: Failure) -> errors.Error:
     If the fields do not fit the named error class, the result is a plain `Error` with all the fields.
     """
     try:
-        return errors.decode(failure.error, failure.fields)
+        return errors.decode(failure.error_class_name, failure.error_arguments)
     except TypeError:
-        return errors.Error(failure.error, *failure.fields)
+        return errors.Error(failure.error_class_name, *failure.error_arguments)

@@ -32,7 +32,7 @@ BUILT_IN_REGIONS: Mapping[str, Coordinates] = {
     "afr": (-26.20, 28.05),  # Johannesburg
     "me": (25.20, 55.27),  # Dubai
 }
-DEFAULT_REGIONS = ("enam", "weur", "apac")
+DEFAULT_SIMULATED_REGIONS = ("enam", "weur", "apac")
 """The regions that raylite simulates on a single node if the user names no regions."""
 
 # Round trips in ms between the cities above, rounded to ten. They reflect real cables rather than the speed of light.

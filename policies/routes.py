@@ -24,8 +24,8 @@ class RouteChanges(msgspec.Struct, frozen=True):
     Attributes:
         subscription_id: The id of the client's subscription. A new id means that the subscription has no
             databases, so the client must subscribe to them again.
-        version: The sequence number of this response. The next poll acknowledges it.
-        pickled_policy: The pickled routing policy, b"" for the default, or None if the client has it.
+        response_sequence_number: The sequence number of this response. The next poll acknowledges it.
+        pickled_routing_policy: The pickled routing policy, b"" for the default, or None if the client has it.
         routes: Routes by database name. A database that is hibernating or deleted has None.
         health_by_actor: The health of the primaries and replicas in `routes`, by actor name.
         unresponsive_hosts: The names of all host actors that do not respond. The primaries and replicas
@@ -33,8 +33,8 @@ class RouteChanges(msgspec.Struct, frozen=True):
     """
 
     subscription_id: str
-    version: int
-    pickled_policy: bytes | None = None
+    response_sequence_number: int
+    pickled_routing_policy: bytes | None = None
     routes: dict[str, RouteEntry | None] = {}
     health_by_actor: dict[str, ActorHealth] = {}
     unresponsive_hosts: frozenset[str] = frozenset()
@@ -51,4 +51,4 @@ def actor_health_until_first_report(route: RouteEntry, copy: ActorPlacement) -> 
     A replica in a host actor, which many databases share, counts as down, so that it gets no reads until
     it is ready to serve them. Any other primary or replica counts as alive.
     """
-    return _HEALTH_OF_DOWN_ACTOR if copy.host and copy != route.primary else _HEALTH_OF_LIVE_ACTOR
+    return _HEALTH_OF_DOWN_ACTOR if copy.host_actor and copy != route.primary else _HEALTH_OF_LIVE_ACTOR

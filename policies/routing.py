@@ -71,7 +71,9 @@ class Nearest:
         usable = [one for one in candidates if self.usable(one)]
         groups = self._group_by_round_trip(caller_region, usable)
         ranked = [
-            one for group in groups for one in sorted(group, key=lambda c: self._order(caller_region, c))
+            one
+            for group in groups
+            for one in sorted(group, key=lambda c: self._tie_break_sort_key(caller_region, c))
         ]
         return ranked + [one for one in candidates if one.primary and not one.alive]
 
@@ -101,7 +103,7 @@ class Nearest:
             groups[-1].append(one)
         return groups
 
-    def _order(self, caller_region: str, candidate: Candidate) -> tuple[bool, float, float, str]:
+    def _tie_break_sort_key(self, caller_region: str, candidate: Candidate) -> tuple[bool, float, float, str]:
         distance = self.regions.distance_km(caller_region, candidate.region)
         distance_km = float("inf") if distance is None else distance
         return candidate.primary, distance_km, self.time_ms(caller_region, candidate), candidate.actor

@@ -50,7 +50,7 @@ class SessionState(msgspec.Struct, frozen=True):
             seen, text = known, self.text
         return SessionState(seen, text, self.always_primary, self.always_primary)
 
-    def require_bookmark(self, text: str) -> SessionState:
+    def with_minimum_bookmark(self, text: str) -> SessionState:
         """Return a session state whose next query must see the write at the bookmark (log position) `text`.
 
         If the next query had to go to the primary, it still must. After a write whose outcome is unknown, pass

@@ -215,7 +215,7 @@ class DatabaseFileCheck(msgspec.Struct, frozen=True):
     actor: str
     region: str
     bookmark: str
-    pages: int
+    page_count: int
     digest: str
     problems: tuple[str, ...]
 

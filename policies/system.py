@@ -14,7 +14,7 @@ from raylite.policies.rebuilt import RecoveryPoint
 from raylite.policies.regions import Regions
 from raylite.policies.versions import DATA_FORMAT_VERSION
 
-SYSTEM_RECORD_VERSION = DATA_FORMAT_VERSION
+SYSTEM_JSON_FORMAT_VERSION = DATA_FORMAT_VERSION
 _DAY_SECONDS = 24 * 3600.0
 REGION_OF_UNLABELLED_NODES = "local"
 """The region of nodes without a region label."""
@@ -40,7 +40,7 @@ class Node(msgspec.Struct, frozen=True):
         region: The region label, or `REGION_OF_UNLABELLED_NODES`.
         zone: The zone within the region, or "".
         address: The node's IP address.
-        storage_label: The value of `STORAGE_NODE_LABEL`, or None without that label.
+        storage_opt_in_label: The value of `STORAGE_NODE_LABEL`, or None without that label.
         head: Whether the node is Ray's head.
         spot: Whether the node is a spot instance.
         gpu: Whether the node has a GPU or another accelerator.
@@ -53,7 +53,7 @@ class Node(msgspec.Struct, frozen=True):
     region: str
     zone: str = ""
     address: str = ""
-    storage_label: bool | None = None
+    storage_opt_in_label: bool | None = None
     head: bool = False
     spot: bool = False
     gpu: bool = False
@@ -70,8 +70,8 @@ class Node(msgspec.Struct, frozen=True):
         """
         if self.draining:
             return NodeSuitability.DRAINING
-        if self.storage_label is not None:
-            return NodeSuitability.GOOD if self.storage_label else NodeSuitability.EXCLUDED
+        if self.storage_opt_in_label is not None:
+            return NodeSuitability.GOOD if self.storage_opt_in_label else NodeSuitability.EXCLUDED
         if self.spot:
             return NodeSuitability.SPOT
         return NodeSuitability.GPU if self.gpu and not self.head else NodeSuitability.GOOD
@@ -82,7 +82,7 @@ class FollowerLocation(msgspec.Struct, frozen=True):
 
     Attributes:
         zone: The zone within the region, or "".
-        suitability: The node's current suitability. Only `NodeSurveyor.followers_on_live_nodes` sets it.
+        suitability: The node's current suitability. Only `FollowerNodeMonitor.followers_on_live_nodes` sets it.
     """
 
     follower: str
@@ -92,17 +92,17 @@ class FollowerLocation(msgspec.Struct, frozen=True):
     suitability: NodeSuitability = NodeSuitability.GOOD
 
 
-class StorageNodeGoal(msgspec.Struct, frozen=True):
+class FollowerNodeCountTarget(msgspec.Struct, frozen=True):
     """The number and kind of nodes on which a system should run followers. Losing a node does not lower it.
 
     Attributes:
         count: The number of nodes that should run a follower.
-        labelled: Whether any node has had `STORAGE_NODE_LABEL` set to `true`. If so, only nodes with that
+        requires_storage_label: Whether any node has had `STORAGE_NODE_LABEL` set to `true`. If so, only nodes with that
             label get new followers.
     """
 
     count: int = 0
-    labelled: bool = False
+    requires_storage_label: bool = False
 
 
 class SystemRecord(msgspec.Struct, frozen=True):
@@ -131,10 +131,10 @@ class Settings(msgspec.Struct, frozen=True):
 
     Attributes:
         data_dir: The absolute path of the data directory, on every node that does not set `RAYLITE_DATA`.
-        key: The HMAC key that authenticates connections.
+        connection_auth_key: The HMAC key that authenticates connections.
         regions: The coordinates of the system's custom regions.
-        wan: Whether messages between regions are delayed by realistic round trips.
-        virtual: The names of regions that share one node. If empty, the nodes' labels are the regions.
+        simulates_wan_latency: Whether messages between regions are delayed by realistic round trips.
+        simulated_region_names: The names of regions that share one node. If empty, the nodes' labels are the regions.
         cold: The directory or URL of cold storage, or "" if there is none.
         hibernate_seconds: The idle time after which a database hibernates, or 0.0 to keep its actors running.
         retention_seconds: The time for which every past state can be restored, and a deleted database recovered.
@@ -142,10 +142,10 @@ class Settings(msgspec.Struct, frozen=True):
 
     system_id: str
     data_dir: str
-    key: bytes
+    connection_auth_key: bytes
     regions: Regions
-    wan: bool = False
-    virtual: tuple[str, ...] = ()
+    simulates_wan_latency: bool = False
+    simulated_region_names: tuple[str, ...] = ()
     cold: str = ""
     hibernate_seconds: float = limits.HIBERNATE_SECONDS
     retention_seconds: float = limits.COLD_RETENTION_SECONDS
@@ -187,17 +187,17 @@ class RegistryStartArguments(msgspec.Struct, frozen=True):
         members: The last known followers of the catalogue.
         sites: The locations of the follower actors.
         goal: The number and kind of nodes that should run a follower.
-        first_members: The catalogue's original followers. Every data directory must record the same ones.
-        next_follower: The lowest N for which the name `follower:N` was unused at the system's start.
+        initial_registry_followers: The catalogue's original followers. Every data directory must record the same ones.
+        next_follower_number: The lowest N for which the name `follower:N` was unused at the system's start.
     """
 
     record: SystemRecord
     members: Members
     sites: tuple[FollowerLocation, ...]
     settings: Settings
-    goal: StorageNodeGoal = StorageNodeGoal()
-    first_members: Members | None = None
-    next_follower: int = 0
+    goal: FollowerNodeCountTarget = FollowerNodeCountTarget()
+    initial_registry_followers: Members | None = None
+    next_follower_number: int = 0
 
 
 class PrimaryConfig(msgspec.Struct, frozen=True):
@@ -227,12 +227,12 @@ class ReplicaConfig(msgspec.Struct, frozen=True):
     directory: str
 
 
-def follower_name(index: int) -> str:
+def follower_actor_name(index: int) -> str:
     """Return the actor name of a durability follower."""
     return f"follower:{index}"
 
 
-def follower_number(name: str) -> int:
+def parse_follower_number(name: str) -> int:
     """Return the number in a durability follower's actor name."""
     return int(name.rpartition(":")[2])
 
@@ -242,7 +242,7 @@ def primary_or_replica_directory(database_id: str, role: str) -> str:
     return f"databases/{database_id}/{role}"
 
 
-def primary_name(database: str) -> str:
+def primary_actor_name(database: str) -> str:
     """Return the actor name of a database's primary."""
     return f"primary:{database}"
 
@@ -255,12 +255,12 @@ def database_of_actor(actor: str) -> str:
     return actor.split(":")[1] if ":" in actor else actor
 
 
-def replica_name(database: str, region: str) -> str:
+def replica_actor_name(database: str, region: str) -> str:
     """Return the actor name of a database's replica in one region."""
     return f"replica:{database}:{region}"
 
 
 REGISTRY_ACTOR_NAME = "registry"
-REGISTRY_DATABASE = "_registry"
+REGISTRY_DATABASE_NAME = "_registry"
 ROUTING_ACTOR_NAME = "routing"
 RAY_NAMESPACE = "raylite"

@@ -17,10 +17,10 @@ import msgspec
 from raylite.policies.errors import ParameterError
 
 TOKEN_ID_BYTES: Final = 8
-SECRET_BYTES: Final = 32
+TOKEN_SECRET_LENGTH_BYTES: Final = 32
 
 _BEARER_TOKEN_PATTERN: Final = re.compile(
-    rf"raylite_([0-9a-f]{{{2 * TOKEN_ID_BYTES}}})_([0-9a-f]{{{2 * SECRET_BYTES}}})"
+    rf"raylite_([0-9a-f]{{{2 * TOKEN_ID_BYTES}}})_([0-9a-f]{{{2 * TOKEN_SECRET_LENGTH_BYTES}}})"
 )
 _TOKEN_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 

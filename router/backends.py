@@ -23,7 +23,7 @@ _IN_PROCESS_READER_MODULE: Final = "raylite.actors.replica.in_process"
 
 
 @cache
-def ray_backend() -> RayBackend:
+def load_ray_backend() -> RayBackend:
     """Return the object through which this process's client starts and reaches raylite's actors on Ray.
 
     The first call imports Ray, which is slow, so do not make it on an event loop.
@@ -45,7 +45,7 @@ def create_local_backend(path: Path, run: Callable[[Coroutine[Any, Any, Any], fl
     return InProcessBackend(path, run)
 
 
-def node_region() -> str:
+def current_ray_node_region() -> str:
     """Return the region label of this process's Ray node, or "" if there is none. Makes no request."""
     if sys.modules.get("ray") is None:
         return ""

@@ -22,12 +22,12 @@ from raylite.policies.system import ROUTING_ACTOR_NAME
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
-def make_ray_peer_client(call_process: ActorMethodCaller) -> PeerActorClient:
+def make_ray_peer_client(call_top_level_actor: ActorMethodCaller) -> PeerActorClient:
     """Return the client through which this process calls raylite's actors by name, using Ray.
 
     While Ray's head node is slow, it gets the actors' endpoints from the routing actor instead of looking them up.
     """
-    return PeerActorClient(call_process, _should_avoid_gcs_actor_lookup)
+    return PeerActorClient(call_top_level_actor, _should_avoid_gcs_actor_lookup)
 
 
 def _should_avoid_gcs_actor_lookup(actor: str) -> bool:
@@ -35,20 +35,22 @@ def _should_avoid_gcs_actor_lookup(actor: str) -> bool:
 
     That is so if the head node is slow, the actor's handle is not cached, and the routing actor's handle is.
     """
-    cache = handle_cache.cache
+    actor_handle_cache = handle_cache.actor_handle_cache
     return (
-        head.head_monitor.is_slow and cache.get(actor) is None and cache.get(ROUTING_ACTOR_NAME) is not None
+        head.head_monitor.is_slow
+        and actor_handle_cache.get(actor) is None
+        and actor_handle_cache.get(ROUTING_ACTOR_NAME) is not None
     )
 
 
 class RayActorEnvironment:
     """Gives an actor access to Ray and its own process. Implements `ActorEnvironment`. Pickled with the actor."""
 
-    def __init__(self, call_process: ActorMethodCaller) -> None:
-        self._call_actor_process = call_process
+    def __init__(self, call_top_level_actor: ActorMethodCaller) -> None:
+        self._call_actor_process = call_top_level_actor
 
     @cached_property
-    def peers(self) -> PeerActorClient:
+    def actor_client(self) -> PeerActorClient:
         """The client through which this actor calls other actors. It is created in the actor's process."""
         return make_ray_peer_client(self._call_actor_process)
 
@@ -73,20 +75,20 @@ class RayActorEnvironment:
         """Write this process's log to a file in `folder`."""
         log.start_logging(folder, actor)
 
-    def request_exit(self) -> None:
+    def request_actor_exit(self) -> None:
         """Send this actor a Ray call that makes it exit without a restart.
 
         Ray accepts such an exit only inside one of the actor's own calls.
         """
         ray.get_runtime_context().current_actor.leave.remote()
 
-    def exit(self) -> None:
+    def exit_actor_now(self) -> None:
         """Exit the actor. Must be called inside one of its methods."""
         ray.actor.exit_actor()
 
-    def crash(self, error: BaseException) -> None:
+    def crash_and_restart_actor(self, error: BaseException) -> None:
         """End this process at once, with the error in its log. The actor is then restarted."""
-        log.write_event(log.Event("end", f"{type(error).__name__}: {error}"))
+        log.write_log_event(log.LogEvent("end", f"{type(error).__name__}: {error}"))
         log.flush_log_before_exit(limits.STUCK_PROCESS_EXIT_GRACE_SECONDS)
         traceback.print_exception(error, file=sys.stderr)
         sys.stderr.flush()

@@ -35,7 +35,7 @@ def prepare_actor_process(name: str) -> None:
     """
     machine.current_machine.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
     progress.enable_loop_stall_detection()
-    restarts.restart_listeners.add(restart_history.add)
+    restarts.actor_restart_listeners.add(restart_history.add)
     machine.current_machine.start_thread(_try_store_gcs_reconnect_timeout, "raylite-announce")
     if name == ROUTING_ACTOR_NAME:
         actor_id = str(ray.get_runtime_context().get_actor_id())
@@ -69,6 +69,7 @@ def _report_restart(actor: str, cause: RestartCause, message: str) -> None:
     )  # None until the system's first start has chosen the registry's followers
     if plan is not None:
         log.start_logging(
-            node_data_directory(plan.settings.data_dir, plan.settings.virtual) / "logs", ROUTING_ACTOR_NAME
+            node_data_directory(plan.settings.data_dir, plan.settings.simulated_region_names) / "logs",
+            ROUTING_ACTOR_NAME,
         )
-    restarts.report_restart(actor, cause, message)
+    restarts.report_actor_restart(actor, cause, message)

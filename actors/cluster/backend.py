@@ -30,7 +30,7 @@ class RayConnection:
         _locked_data_directory: The data directory that this process has locked for an embedded node.
     """
 
-    peers = ray_calls.peers
+    actor_client = ray_calls.actor_client
     send_as_ray_call = staticmethod(ray_actors.send_request)
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class RayConnection:
             return False
         if recorded.is_joinable:
             return True
-        recorded.check_stopped(path)
+        recorded.raise_if_processes_remain(path)
         return False
 
     def connect(self, address: str | None, path: Path, cold: str = "") -> None:
@@ -81,7 +81,7 @@ class RayConnection:
             and (address is None or recorded.matches_address(address))
             and recorded.is_joinable
         ):
-            system.join(recorded)  # with its token
+            system.connect_to_recorded_cluster(recorded)  # with its token
             return
         if address is not None and address != "local":
             system.connect_or_start_ray(address)
@@ -92,7 +92,7 @@ class RayConnection:
             directory.lock()
             self._locked_data_directory = directory
             if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
-                recorded.check_stopped(path)
+                recorded.raise_if_processes_remain(path)
         self._start_local_ray_node()
 
     def _start_local_ray_node(self) -> None:

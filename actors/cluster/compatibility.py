@@ -17,8 +17,8 @@ from typing import Any, Final
 from raylite.policies.errors import NotAllowed, UnsupportedVersion
 from raylite.policies.versions import PROTOCOL, RELEASE
 
-_VERSION_FORMAT: Final = "raylite {} (protocol {})"
-RAYLITE_VERSION_STRING: Final = _VERSION_FORMAT.format(RELEASE, PROTOCOL)
+_VERSION_STRING_TEMPLATE: Final = "raylite {} (protocol {})"
+RAYLITE_VERSION_STRING: Final = _VERSION_STRING_TEMPLATE.format(RELEASE, PROTOCOL)
 RELEASE_WITHOUT_VERSION_CHECK: Final = "raylite 0.1.0"
 """The version string for raylite 0.1.0, which neither announces nor checks a version."""
 
@@ -58,7 +58,7 @@ def make_version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
             versions = importlib.import_module("raylite.policies.versions")
         except ModuleNotFoundError:
             return RELEASE_WITHOUT_VERSION_CHECK, None
-        found = _VERSION_FORMAT.format(versions.RELEASE, versions.PROTOCOL)
+        found = _VERSION_STRING_TEMPLATE.format(versions.RELEASE, versions.PROTOCOL)
         return found, pickle.loads(work)() if found == expected else None
 
     return run

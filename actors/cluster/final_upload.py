@@ -28,7 +28,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable, UnsupportedVersion
 from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 CLUSTER_JOIN_TIMEOUT_SECONDS: Final = 30
 PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS: Final = limits.COLD_FLUSH_TIMEOUT_SECONDS + 5
@@ -131,7 +131,7 @@ def main() -> None:
 def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadReport:
     signal.alarm(CLUSTER_JOIN_TIMEOUT_SECONDS)
     try:
-        system.join(cluster)
+        system.connect_to_recorded_cluster(cluster)
         plan = nodes.load_registry_start_args()
     except UnsupportedVersion as error:
         return UploadReport(
@@ -173,7 +173,7 @@ async def upload_awake_databases(
     """
 
     async def flush(primary: Primary, _actor: str, _database_id: str) -> None:
-        await primary.flush()
+        await primary.flush_to_cold_storage()
 
     async def close(primary: Primary, actor: str, database_id: str) -> None:
         if await primary.quiesce(database_id, 0.0, False) is None:
@@ -183,12 +183,16 @@ async def upload_awake_databases(
     early: list[asyncio.Task[object]] = [
         *(
             asyncio.create_task(
-                make_actor_proxy(Primary, call, one, PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS).flush()
+                make_actor_proxy(
+                    Primary, call, one, PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS
+                ).flush_to_cold_storage()
             )
             for one in (*primaries, REGISTRY_ACTOR_NAME)
         ),
         *(
-            asyncio.create_task(make_actor_proxy(Host, call, one, PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS).flush())
+            asyncio.create_task(
+                make_actor_proxy(Host, call, one, PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS).flush_to_cold_storage()
+            )
             for one in hosts
         ),
     ]
@@ -227,7 +231,7 @@ async def _run_on_every_primary(
             del failures[actor]
 
     async def attempt_database(primary: Primary, entry: DatabaseEntry) -> None:
-        await attempt(primary, primary_name(entry.name), entry.database_id)
+        await attempt(primary, primary_actor_name(entry.name), entry.database_id)
 
     try:
         async with asyncio.timeout(seconds):
@@ -240,7 +244,7 @@ async def _run_on_every_primary(
                     pending = [
                         one for one in awake if one.members is not None and one.database_id not in done
                     ]
-                    actors = [primary_name(one.name) for one in pending] or [REGISTRY_ACTOR_NAME]
+                    actors = [primary_actor_name(one.name) for one in pending] or [REGISTRY_ACTOR_NAME]
                     failures = {actor: failures.get(actor, silent) for actor in actors}
                     if pending:
                         await for_each_primary(call, pending, attempt_database, seconds)

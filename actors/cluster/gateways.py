@@ -29,7 +29,7 @@ class GatewayOptions(msgspec.Struct, frozen=True):
         region: The region from which the gateway queries databases.
         certificate_path: The path of a PEM certificate on the gateway's node, or "" for plain HTTP.
         private_key_path: The path of the certificate's private key.
-        insecure: Whether requests need no token.
+        allows_unauthenticated: Whether requests need no token.
         max_requests_per_second: The number of requests per second that one caller may make, or 0 for no limit.
     """
 
@@ -38,7 +38,7 @@ class GatewayOptions(msgspec.Struct, frozen=True):
     region: str
     certificate_path: str = ""
     private_key_path: str = ""
-    insecure: bool = False
+    allows_unauthenticated: bool = False
     max_requests_per_second: float = 0.0
 
 

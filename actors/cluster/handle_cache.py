@@ -38,5 +38,5 @@ class ActorHandleCache:
         self._handles[actor] = handle
 
 
-cache: Final = ActorHandleCache()
+actor_handle_cache: Final = ActorHandleCache()
 """This process's cache of Ray actor handles."""

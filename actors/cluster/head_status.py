@@ -9,8 +9,8 @@ from raylite.actors.cluster import nodes, ray_private
 from raylite.policies.head import (
     DEFAULT_GCS_RECONNECT_SECONDS,
     HeadStatus,
+    build_head_node_status,
     gcs_reconnect_timeout_seconds,
-    head_status,
 )
 
 _RECONNECT_TIMEOUT_GCS_KEY_PREFIX: Final = b"reconnect-seconds:"
@@ -42,4 +42,4 @@ def read_head_status() -> HeadStatus:
         for node in actors.keys() - heads
     ]
     head_actors = [name for node in heads for name in actors.get(node, ())]
-    return head_status(ray_private.gcs_storage_type(), head_actors, worker_seconds)
+    return build_head_node_status(ray_private.gcs_storage_type(), head_actors, worker_seconds)

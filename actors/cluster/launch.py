@@ -1,7 +1,7 @@
 """Starts and stops raylite's actors on Ray.
 
 An actor's class is imported only by the function that starts it, so that a client or a follower does not load the code
-of the other actors. Every actor is handed `call_process`, with which it calls the others.
+of the other actors. Every actor is handed `call_top_level_actor`, with which it calls the others.
 """
 
 # ruff: noqa: PLC0415
@@ -33,7 +33,11 @@ from raylite.actors.ports.rpc import (
     make_actor_proxy,
     route_calls_through_host,
 )
-from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
+from raylite.actors.startup.configs import (
+    registry_primary_config,
+    relative_follower_directory,
+    replica_config,
+)
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Error, Unreachable
@@ -48,8 +52,8 @@ from raylite.policies.system import (
     PrimaryConfig,
     RegistryStartArguments,
     Settings,
-    primary_name,
-    replica_name,
+    primary_actor_name,
+    replica_actor_name,
 )
 
 ActorT = TypeVar("ActorT")
@@ -58,8 +62,8 @@ ActorT = TypeVar("ActorT")
 class RayCluster:
     """Starts, stops and locates actors on Ray. Implements `Cluster`, which documents the methods."""
 
-    def __init__(self, settings: Settings, call_process: ActorMethodCaller) -> None:
-        self._settings, self._call_actor = settings, call_process
+    def __init__(self, settings: Settings, call_top_level_actor: ActorMethodCaller) -> None:
+        self._settings, self._call_actor = settings, call_top_level_actor
 
     def actor_proxy(
         self,
@@ -95,7 +99,7 @@ class RayCluster:
         options = await run_head_request(
             partial(actor_placement_options, config.region, avoid, strictly=strictly, node=node)
         )
-        await self._start_actor(Primary, primary_name(config.database), options, config)
+        await self._start_actor(Primary, primary_actor_name(config.database), options, config)
 
     async def start_replica(
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
@@ -107,7 +111,7 @@ class RayCluster:
             partial(actor_placement_options, region, avoid, strictly=strictly, off_head=False)
         )
         await self._start_actor(
-            Replica, replica_name(entry.name, region), options, replica_config(entry, region)
+            Replica, replica_actor_name(entry.name, region), options, replica_config(entry, region)
         )
 
     async def _start_actor(
@@ -133,7 +137,7 @@ class RayCluster:
         """Return the names of the host actors that are running or awaiting a restart."""
         return await run_head_request(running_or_restarting_actor_names, HOST_ACTOR_NAME_PREFIX)
 
-    async def dedicated_actor_names(self) -> Sequence[str]:
+    async def own_process_database_actor_names(self) -> Sequence[str]:
         """Return the names of the primaries and replicas with their own Ray actor, running or awaiting a restart."""
         kinds = "primary:", "replica:"
         return [
@@ -164,7 +168,7 @@ class RayCluster:
         """Return the version of the routing actor's table."""
         return int(
             await self._call_actor(
-                ROUTING_ACTOR_NAME, "published", seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+                ROUTING_ACTOR_NAME, "routing_table_version", seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
             )
         )
 
@@ -174,7 +178,7 @@ class RayCluster:
         await self.kill_actor(ROUTING_ACTOR_NAME)
         await run_head_request(start_routing_actor, self._call_actor, node)
 
-    async def nodes(self) -> list[Node]:
+    async def live_nodes(self) -> list[Node]:
         """Return the nodes that Ray regards as alive."""
         return await run_head_request(nodes.live_nodes)
 
@@ -186,7 +190,7 @@ class RayCluster:
         scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
         """Scan the nodes' disks for followers' log files, and start the followers that are new or have moved."""
-        start = partial(start_follower, settings=self._settings, call_process=self._call_actor)
+        start = partial(start_follower, settings=self._settings, call_top_level_actor=self._call_actor)
         return await run_head_request(
             partial(scan_disks_and_start_followers, spare=spare, scope=scope),
             tuple(sites),
@@ -229,7 +233,7 @@ class RayCluster:
 class RayRoutingEnvironment(RayActorEnvironment):
     """Lets the routing actor restart the registry actor on another node, and store the routing policy.
 
-    Implements `RoutingEnvironment`.
+    Implements `RoutingActorEnvironment`.
     """
 
     async def replace_registry(self, node: str) -> None:
@@ -255,28 +259,35 @@ class RayRoutingEnvironment(RayActorEnvironment):
         return await run_head_request(nodes.load_routing_policy)
 
 
-def start_follower(site: FollowerLocation, settings: Settings, call_process: ActorMethodCaller) -> Any:
+def start_follower(
+    site: FollowerLocation, settings: Settings, call_top_level_actor: ActorMethodCaller
+) -> Any:
     """Return a follower's actor handle. If the follower is not running, start it on the node of `site`. Blocks."""
     from raylite.actors.follower.follower import Follower
 
     actor = ray_actors.NamedActorSpec(
         make_actor_wrapper_class(Follower), site.follower, options_pinned_to_node(site.node)
     )
-    directory = follower_directory(site.follower)
+    directory = relative_follower_directory(site.follower)
     return actor.get_or_start(
-        site.follower, site.region, directory, settings, RayActorEnvironment(call_process)
+        site.follower, site.region, directory, settings, RayActorEnvironment(call_top_level_actor)
     )
 
 
-def start_registry(plan: RegistryStartArguments, call_process: ActorMethodCaller, avoid: str = "") -> Any:
+def start_registry(
+    plan: RegistryStartArguments, call_top_level_actor: ActorMethodCaller, avoid: str = ""
+) -> Any:
     """Return the registry's actor handle. Start the registry if it is not running. Blocks.
 
     A new registry runs on the node `avoid` only if there is no other node.
     """
     from raylite.actors.registry.registry import Registry
 
-    config = registry_config(plan.record.registry_id, plan.members, plan.sites[0].region)
-    environment, cluster = RayActorEnvironment(call_process), RayCluster(plan.settings, call_process)
+    config = registry_primary_config(plan.record.registry_id, plan.members, plan.sites[0].region)
+    environment, cluster = (
+        RayActorEnvironment(call_top_level_actor),
+        RayCluster(plan.settings, call_top_level_actor),
+    )
     arguments = config, plan.settings, environment, cluster, plan.sites, plan.record.rebuilt
     return _start_version_checking_actor(
         Registry, REGISTRY_ACTOR_NAME, actor_placement_options(avoid=avoid), *arguments
@@ -284,7 +295,7 @@ def start_registry(plan: RegistryStartArguments, call_process: ActorMethodCaller
 
 
 def start_routing_actor(
-    call_process: ActorMethodCaller, avoid: str = "", sites: Sequence[FollowerLocation] = ()
+    call_top_level_actor: ActorMethodCaller, avoid: str = "", sites: Sequence[FollowerLocation] = ()
 ) -> Any:
     """Return the routing actor's handle. Start the actor if it is not running. Blocks.
 
@@ -295,7 +306,7 @@ def start_routing_actor(
 
     options = actor_placement_options(avoid=avoid, sites=sites)
     return _start_version_checking_actor(
-        Routing, ROUTING_ACTOR_NAME, options, RayRoutingEnvironment(call_process)
+        Routing, ROUTING_ACTOR_NAME, options, RayRoutingEnvironment(call_top_level_actor)
     )
 
 

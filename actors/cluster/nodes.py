@@ -28,16 +28,16 @@ from raylite.actors.ports.cluster import ActorProcessState
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
-from raylite.policies.placement.node_report import NodeReport, describe_nodes
+from raylite.policies.placement.node_report import NodeReport, build_node_report
 from raylite.policies.quorum import Members
 from raylite.policies.system import (
     RAY_NAMESPACE,
     REGION_OF_UNLABELLED_NODES,
     STORAGE_NODE_LABEL,
     FollowerLocation,
+    FollowerNodeCountTarget,
     Node,
     RegistryStartArguments,
-    StorageNodeGoal,
     SystemRecord,
 )
 
@@ -96,7 +96,7 @@ def node_from_ray_record(
         labels.get(REGION_LABEL) or REGION_OF_UNLABELLED_NODES,
         labels.get(ZONE_LABEL, ""),
         address=record.get("NodeManagerAddress", ""),
-        storage_label=None if storage is None else storage.lower() == "true",
+        storage_opt_in_label=None if storage is None else storage.lower() == "true",
         head=_HEAD_NODE_RESOURCE_NAME in resources,
         spot=labels.get(MARKET_TYPE_LABEL, "").lower() in ("spot", "preemptible"),
         gpu=ACCELERATOR_LABEL in labels or any(resources.get(name) for name in _ACCELERATOR_RESOURCES),
@@ -350,7 +350,7 @@ def store_registry_members(members: Members) -> None:
     _update_registry_start_args(members=members)
 
 
-def store_follower_locations(sites: Sequence[FollowerLocation], goal: StorageNodeGoal) -> None:
+def store_follower_locations(sites: Sequence[FollowerLocation], goal: FollowerNodeCountTarget) -> None:
     """Record the followers' nodes and the target number of nodes, in the registry's start arguments in the GCS."""
     _update_registry_start_args(sites=tuple(sites), goal=goal)
 
@@ -457,8 +457,8 @@ def report_nodes_in_use() -> NodeReport:
     if plan is None:
         return NodeReport()
     storage = {site.node for site in plan.sites}
-    return describe_nodes(
-        live_nodes(), storage, actors_by_node(), plan.goal, can_grow=not plan.settings.virtual
+    return build_node_report(
+        live_nodes(), storage, actors_by_node(), plan.goal, can_grow=not plan.settings.simulated_region_names
     )
 
 

@@ -12,7 +12,7 @@ import ray as _ray
 from raylite.actors.cluster import nodes
 from raylite.actors.startup.machine_check import (
     check_local_ports_and_disk,
-    inspect_ports_and_file_system,
+    check_ports_and_detect_network_disk,
     warn_of_network_disk,
 )
 from raylite.policies.system import Node, Settings
@@ -22,7 +22,7 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 
 def check_node_ports_and_disks(storage: Sequence[Node], settings: Settings) -> None:
     """Warn of data directories on network file systems. Raise `Unreachable` if a node lacks free ports."""
-    if settings.virtual:  # every actor runs on this node
+    if settings.simulated_region_names:  # every actor runs on this node
         check_local_ports_and_disk(settings, ray.util.get_node_ip_address())
         return
     affected: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
@@ -36,4 +36,4 @@ def check_node_ports_and_disks(storage: Sequence[Node], settings: Settings) -> N
 
 
 def _inspect_node_ports_and_disk(settings: Settings) -> tuple[str, str]:
-    return inspect_ports_and_file_system(settings, ray.util.get_node_ip_address())
+    return check_ports_and_detect_network_disk(settings, ray.util.get_node_ip_address())

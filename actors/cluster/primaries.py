@@ -18,7 +18,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Unreachable
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 
 
 async def for_each_primary(
@@ -35,12 +35,12 @@ async def for_each_primary(
     by_process: dict[str, list[DatabaseEntry]] = {}
     for entry in entries:
         primary = entry.route.primary
-        by_process.setdefault(primary.host or primary.actor, []).append(entry)
+        by_process.setdefault(primary.host_actor or primary.actor, []).append(entry)
 
     async def work(queue: Iterator[DatabaseEntry]) -> None:
         for entry in queue:
-            located = partial(_call_via_last_known_host_actor, call, entry.route.primary.host)
-            await step(make_actor_proxy(Primary, located, primary_name(entry.name), seconds), entry)
+            located = partial(_call_via_last_known_host_actor, call, entry.route.primary.host_actor)
+            await step(make_actor_proxy(Primary, located, primary_actor_name(entry.name), seconds), entry)
 
     workers: list[Awaitable[None]] = []
     for group in by_process.values():

@@ -25,7 +25,7 @@ from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, Unreachable
 from raylite.policies.limits import SPARE_WORKER_REQUEST_INTERVAL_SECONDS
-from raylite.policies.metrics import METRICS
+from raylite.policies.metrics import METRIC_INFO_BY_NAME
 from raylite.policies.system import RAY_NAMESPACE, ROUTING_ACTOR_NAME
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
@@ -97,7 +97,7 @@ async def send_request(actor: str, payload: WireMessage, seconds: float) -> Wire
         Unreachable: The request was not sent.
         NoReply: The request may have been sent, but no reply arrived.
     """
-    if (handle := handle_cache.cache.get(actor)) is None:
+    if (handle := handle_cache.actor_handle_cache.get(actor)) is None:
         try:
             async with asyncio.timeout(seconds):
                 handle = await run_head_request(find_actor_handle, actor)
@@ -106,7 +106,7 @@ async def send_request(actor: str, payload: WireMessage, seconds: float) -> Wire
             raise Unreachable(actor_display_name(actor), reason) from error
         if handle is None:
             raise Unreachable(actor_display_name(actor), ACTOR_NOT_RUNNING_REASON)
-        handle_cache.cache.put(actor, handle)
+        handle_cache.actor_handle_cache.put(actor, handle)
     try:
         async with asyncio.timeout(seconds):
             answer: bytes = await handle.ask.remote(encode_wire_message(payload))
@@ -131,7 +131,7 @@ _gauges: dict[str, Any] = {}
 def set_gauge(name: str, value: float, tags: dict[str, str]) -> None:
     """Set a metric, which Ray exports as `ray_NAME`. A metric must always have the same tag names."""
     if name not in _gauges:
-        _gauges[name] = Gauge(name, METRICS[name].description, tag_keys=tuple(tags))
+        _gauges[name] = Gauge(name, METRIC_INFO_BY_NAME[name].description, tag_keys=tuple(tags))
     _gauges[name].set(value, tags)
 
 
@@ -252,7 +252,7 @@ async def prestart_idle_ray_worker(marker: Path, run_task: Callable[[], Awaitabl
     if _file_mtime_seconds(marker) != touched:
         return
     try:
-        _touch(marker)
+        _touch_marker_file(marker)
         for _ in range(_MAX_WORKER_PRESTART_ATTEMPTS):
             if await run_task():  # otherwise the previous spare process ran the task
                 return
@@ -260,7 +260,7 @@ async def prestart_idle_ray_worker(marker: Path, run_task: Callable[[], Awaitabl
         return
 
 
-def _touch(marker: Path) -> None:
+def _touch_marker_file(marker: Path) -> None:
     marker.parent.mkdir(parents=True, exist_ok=True)
     marker.touch()
 

@@ -15,7 +15,7 @@ from raylite.actors.cluster.actor_environment import make_ray_peer_client
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import to_raylite_error
 from raylite.actors.core import messages as m
-from raylite.actors.platform.executor import DaemonExecutor, run_in_daemon_thread
+from raylite.actors.platform.executor import DaemonThreadPoolExecutor, run_in_daemon_thread
 from raylite.actors.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
@@ -27,13 +27,13 @@ from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_handle_lookup_executor: Final = DaemonExecutor(8, "raylite-lookup")
+_handle_lookup_executor: Final = DaemonThreadPoolExecutor(8, "raylite-lookup")
 """Threads that look up actor handles. A lookup blocks while Ray's head is down, and must not starve other work."""
 _registry_hang_check_tasks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
 """The running tasks that check whether the registry actor hangs, by event loop and actor handle."""
 
 
-async def call_process(
+async def call_top_level_actor(
     actor: str, method: str, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
 ) -> Any:
     """Call a method of a named actor that has its own process, and return the result.
@@ -43,12 +43,12 @@ async def call_process(
     """
     try:
         async with asyncio.timeout(seconds):
-            if (handle := handle_cache.cache.get(actor)) is None:
+            if (handle := handle_cache.actor_handle_cache.get(actor)) is None:
                 with head.head_monitor.probe_if_request_is_slow():
                     handle = await asyncio.get_running_loop().run_in_executor(
                         _handle_lookup_executor, _look_up_handle, actor
                     )
-                handle_cache.cache.put(actor, handle)
+                handle_cache.actor_handle_cache.put(actor, handle)
             guard = (
                 {"protocol": PROTOCOL} if actor in (REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME) else {}
             )  # see `compatibility`
@@ -65,9 +65,9 @@ async def call_process(
         raise to_raylite_error(error, actor) from error
 
 
-peers: Final = make_ray_peer_client(call_process)
+actor_client: Final = make_ray_peer_client(call_top_level_actor)
 """The client through which this process calls raylite's actors by name."""
-call: Final = peers.call
+call: Final = actor_client.call
 """Calls a method of a named actor, which may be a hosted primary or replica. See `PeerActorClient.call`."""
 
 
@@ -85,7 +85,7 @@ def _look_up_handle(actor: str) -> Any:
         plan = nodes.load_registry_start_args() if actor == REGISTRY_ACTOR_NAME else None
         if plan is None:
             raise Unreachable(actor_display_name(actor), ACTOR_NOT_RUNNING_REASON) from None
-        return launch.start_registry(plan, call_process)
+        return launch.start_registry(plan, call_top_level_actor)
 
 
 async def _await_registry_reply(registry: Any, reply: Any) -> Any:
@@ -145,20 +145,20 @@ async def _replace_registry_if_hung(registry: Any) -> bool:
         return True
 
     async def inspect(member: Member) -> object:
-        request = encode_wire_message(m.InspectLog(plan.record.registry_id))
-        return decode_wire_message(await call_process(member.follower, "ask", request))
+        request = encode_wire_message(m.LogStatusRequest(plan.record.registry_id))
+        return decode_wire_message(await call_top_level_actor(member.follower, "ask", request))
 
     def replace(failure: ActorFailure) -> None:
         is_first = (
             nodes.actor_process_state(registry) == failure.process_state
         )  # many callers can notice one hang
         ray.kill(registry, no_restart=True)
-        launch.start_registry(plan, call_process, failure.process_state.node)
+        launch.start_registry(plan, call_top_level_actor, failure.process_state.node)
         if is_first:
-            restarts.restart_listeners.add(restart_history.add)  # this process may be a client
-            restarts.report_restart(REGISTRY_ACTOR_NAME, failure.cause)
+            restarts.actor_restart_listeners.add(restart_history.add)  # this process may be a client
+            restarts.report_actor_restart(REGISTRY_ACTOR_NAME, failure.cause)
 
-    detector = FailureDetector(launch.RayCluster(plan.settings, call_process), lambda: plan.sites)
+    detector = FailureDetector(launch.RayCluster(plan.settings, call_top_level_actor), lambda: plan.sites)
     failure = await detect_registry_failure(detector, responds, plan.members, inspect)
     if failure is not None:
         await run_head_request(replace, failure)

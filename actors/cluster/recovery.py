@@ -18,9 +18,9 @@ from raylite.actors.cold.recovery import plan_recovery, upload_epoch_start_entry
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Corrupt, NotAllowed
-from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
+from raylite.policies.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
 
 
 def begin_recovery_from_cold_storage(
@@ -40,7 +40,7 @@ def begin_recovery_from_cold_storage(
     begun = next((one.system_record for one in held if one.system_record and one.system_record.rebuilt), None)
     _check_no_files_of_other_system(held, begun)
     if begun is None:
-        begun = _build_recovered_system_record(address)
+        begun = _system_record_from_cold_storage(address)
         directory.set_cold_storage_address(address)
     directory.store_system_identity_and_followers(begun, None, 0)
     return begun
@@ -64,7 +64,7 @@ def databases_missing_from_catalogue(address: str, known: Iterable[str]) -> list
     return sorted(found.difference(known))
 
 
-def _build_recovered_system_record(address: str) -> SystemRecord:
+def _system_record_from_cold_storage(address: str) -> SystemRecord:
     store = open_store(address)
     owner = marker.read_store_owner(store)
     if not owner.registry_id:
@@ -74,7 +74,7 @@ def _build_recovered_system_record(address: str) -> SystemRecord:
             "the file does not say where the catalogue of databases is stored",
         )
     rebuilt = plan_recovery(Archive(store, owner.registry_id))
-    if rebuilt.bookmark == str(initial_bookmark(owner.registry_id)):
+    if rebuilt.bookmark == str(empty_log_bookmark(owner.registry_id)):
         raise Corrupt(
             "cold storage",
             names.archive_folder(owner.registry_id),
@@ -82,7 +82,7 @@ def _build_recovered_system_record(address: str) -> SystemRecord:
             "Recover from a backup, or from the followers' disks with `raylite up`.",
         )
     return SystemRecord(
-        SYSTEM_RECORD_VERSION,
+        SYSTEM_JSON_FORMAT_VERSION,
         token_hex(16),
         owner.registry_id,
         token_hex(32),

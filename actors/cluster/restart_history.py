@@ -10,12 +10,12 @@ import msgspec
 from ray.exceptions import RayError
 
 from raylite.actors.cluster import ray_private
-from raylite.actors.platform.executor import DaemonExecutor
+from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.policies.restarts import Restart, add_restart_to_history, recent_restarts
 
 _HISTORY_GCS_KEY: Final = b"restarts"
 _HISTORY_DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])
-_history_write_executor: Final = DaemonExecutor(1, "raylite-restarts")
+_history_write_executor: Final = DaemonThreadPoolExecutor(1, "raylite-restarts")
 """The thread that writes the history of actor restarts to the GCS.
 
 There is only one, so that a process cannot overwrite its own entries. Two processes can still overwrite each other's
@@ -23,7 +23,7 @@ entries, but the log files record every restart.
 """
 
 
-def read() -> tuple[Restart, ...]:
+def read_recent_restarts() -> tuple[Restart, ...]:
     """Return the recent restarts of raylite's actors from the GCS, newest first. Blocks."""
     stored = ray_private.kv_get(_HISTORY_GCS_KEY)
     return recent_restarts(_HISTORY_DECODER.decode(stored), time.time()) if stored else ()
@@ -36,4 +36,6 @@ def add(restart: Restart) -> None:
 
 def _store_restart(restart: Restart) -> None:
     with contextlib.suppress(RayError):
-        ray_private.kv_put(_HISTORY_GCS_KEY, msgspec.msgpack.encode(add_restart_to_history(read(), restart)))
+        ray_private.kv_put(
+            _HISTORY_GCS_KEY, msgspec.msgpack.encode(add_restart_to_history(read_recent_restarts(), restart))
+        )

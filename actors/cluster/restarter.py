@@ -285,8 +285,8 @@ class Restarter:
         except RayError:
             raise
         except Exception as error:  # noqa: BLE001 - each new restarter would crash on this recipe too
-            log.write_event(
-                log.Event("problem", f"{name} cannot be restarted: {type(error).__name__}: {error}")
+            log.write_log_event(
+                log.LogEvent("problem", f"{name} cannot be restarted: {type(error).__name__}: {error}")
             )
             return None
 

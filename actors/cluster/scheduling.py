@@ -46,7 +46,9 @@ def actor_placement_options(
     )
     held = {site.node for site in sites or (plan.sites if plan else ())}
     alive = [one for one in alive if one.id not in incompatible] or alive
-    serving = nodes_for_non_follower_actors(alive, held, labelled=plan is not None and plan.goal.labelled)
+    serving = nodes_for_non_follower_actors(
+        alive, held, requires_storage_label=plan is not None and plan.goal.requires_storage_label
+    )
     if not serving:
         raise no_usable_node_error()
     choices = node_preference_tiers(serving, region, avoid, strictly=strictly, off_head=off_head)

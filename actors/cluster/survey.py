@@ -19,24 +19,24 @@ from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.followers import assign_follower_actors_to_nodes
 from raylite.policies.placement.storage_nodes import (
+    DEFAULT_FOLLOWER_NODE_COUNT_TARGET,
     DEFAULT_JOURNAL_SCAN_SCOPE,
-    DEFAULT_STORAGE_NODE_GOAL,
     MAX_FOLLOWER_SPREAD_REQUEST,
     ExtraFollowerNodeRequest,
     JournalScanScope,
     nodes_eligible_for_followers,
     nodes_for_new_followers,
-    updated_storage_node_goal,
+    recompute_follower_node_count_target,
 )
 from raylite.policies.system import (
     STORAGE_NODE_LABEL,
     FollowerLocation,
+    FollowerNodeCountTarget,
     Node,
     Settings,
-    StorageNodeGoal,
     SystemRecord,
-    follower_name,
-    follower_number,
+    follower_actor_name,
+    parse_follower_number,
 )
 
 DirectoryContentsByNode = Mapping[str, DirectoryContents]
@@ -54,7 +54,7 @@ def assign_followers_to_nodes(
     virtual: Sequence[str],
     *,
     spare: bool = False,
-    goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL,
+    goal: FollowerNodeCountTarget = DEFAULT_FOLLOWER_NODE_COUNT_TARGET,
     growth: ExtraFollowerNodeRequest = MAX_FOLLOWER_SPREAD_REQUEST,
 ) -> tuple[FollowerLocation, ...]:
     """Choose and return the node of each follower.
@@ -78,11 +78,14 @@ def assign_followers_to_nodes(
     """
     before, alive = tuple(known), {node.id for node in nodes}
     unavailable = alive - disks.keys()
-    usable = {node.id for node in nodes_eligible_for_followers(nodes, labelled=goal.labelled)}
+    usable = {
+        node.id
+        for node in nodes_eligible_for_followers(nodes, requires_storage_label=goal.requires_storage_label)
+    }
     homes = _choose_node_per_follower_journal(disks, {site.follower: site.node for site in before}, usable)
-    starting = {follower_number(site.follower): site.node for site in before if site.node in disks}
+    starting = {parse_follower_number(site.follower): site.node for site in before if site.node in disks}
     draining = {node.id for node in nodes if node.draining} & unavailable
-    running = {follower_number(site.follower) for site in before if site.node in draining}
+    running = {parse_follower_number(site.follower) for site in before if site.node in draining}
     homes = {number: node for number, node in (starting | homes).items() if number not in running}
     held = {*homes.values(), *(site.node for site in before if site.node in alive)}
     held |= {node.id for node in nodes_for_new_followers(nodes, held, goal, growth, unavailable)}
@@ -100,7 +103,7 @@ def assign_followers_at_startup(
     *,
     spare: bool,
     take_autoscaled: bool,
-) -> tuple[tuple[FollowerLocation, ...], StorageNodeGoal]:
+) -> tuple[tuple[FollowerLocation, ...], FollowerNodeCountTarget]:
     """Choose the node of each follower, and the target number of storage nodes, when a system starts.
 
     A program may start raylite while the autoscaler's workers exist only for that program's tasks. Such workers
@@ -114,7 +117,7 @@ def assign_followers_at_startup(
     optional = {
         node.id
         for node in nodes
-        if node.autoscaled and not node.storage_label and not disks[node.id].journals
+        if node.autoscaled and not node.storage_opt_in_label and not disks[node.id].journals
     }
     has_others = any(node.id not in optional for node in nodes_eligible_for_followers(nodes))
     if not take_autoscaled and has_others and any(site.node in optional for site in sites):
@@ -124,7 +127,7 @@ def assign_followers_at_startup(
     if not sites:
         raise no_usable_node_error()
     held = {site.node for site in sites}
-    goal = updated_storage_node_goal(nodes, held)
+    goal = recompute_follower_node_count_target(nodes, held)
     absent = max(0, FOLLOWERS - len(sites))  # nodes with empty disks may replace their nodes later
     return sites, msgspec.structs.replace(goal, count=goal.count + absent)
 
@@ -175,8 +178,10 @@ def next_follower_number(disks: DirectoryContentsByNode, known: Iterable[Followe
     used += [journal.follower_number for contents in disks.values() for journal in contents.journals]
     for contents in disks.values():
         if contents.first_registry_members is not None:
-            used += [follower_number(one.follower) for one in contents.first_registry_members.all_members]
-    used += [follower_number(site.follower) for site in known]
+            used += [
+                parse_follower_number(one.follower) for one in contents.first_registry_members.all_members
+            ]
+    used += [parse_follower_number(site.follower) for site in known]
     return max(used, default=-1) + 1
 
 
@@ -192,7 +197,7 @@ def _choose_node_per_follower_journal(
     twice = {error.where: error for error in duplicate_journal_errors(disks)}
     for number, found in sorted(_journal_locations_by_follower(disks).items()):
         loads, there = Counter(homes.values()), [node for node, _ in found]
-        had, problem = before.get(follower_name(number), ""), twice.get(follower_name(number))
+        had, problem = before.get(follower_actor_name(number), ""), twice.get(follower_actor_name(number))
         if had not in there and problem is not None:
             raise problem
         homes[number] = (
@@ -205,11 +210,13 @@ def duplicate_journal_errors(disks: DirectoryContentsByNode) -> list[Corrupt]:
     """Return an error for each follower whose journal exists on two disks."""
     found: list[Corrupt] = []
     for number, holders in sorted(_journal_locations_by_follower(disks).items()):
-        if len({journal.inode for _, journal in holders}) > 1:
+        if len({journal.boot_device_inode_id for _, journal in holders}) > 1:
             places = " and ".join(f"{journal.path} on node {node[:8]}" for node, journal in holders)
             reason = f"the journal exists more than once, in {places}"
             found.append(
-                Corrupt("a follower's journal", follower_name(number), reason, "Keep only the newest copy.")
+                Corrupt(
+                    "a follower's journal", follower_actor_name(number), reason, "Keep only the newest copy."
+                )
             )
     return found
 
@@ -226,7 +233,9 @@ def _journal_locations_by_follower(
 
 
 def _assign_simulated_region(site: FollowerLocation, virtual: Sequence[str]) -> FollowerLocation:
-    return FollowerLocation(site.follower, site.node, virtual[follower_number(site.follower) % len(virtual)])
+    return FollowerLocation(
+        site.follower, site.node, virtual[parse_follower_number(site.follower) % len(virtual)]
+    )
 
 
 StartFollowerCallback = Callable[[FollowerLocation], object]
@@ -255,18 +264,25 @@ def scan_disks_and_start_followers(
     sites = tuple({site.follower: site for site in (*sites, *plan.sites)}.values())
     alive, held, failed = nodes.live_nodes(), {site.node for site in sites}, dict[str, str]()
     goal = (
-        StorageNodeGoal(labelled=plan.goal.labelled)
-        if scope.extra_nodes.wants_all_useful_nodes
+        FollowerNodeCountTarget(requires_storage_label=plan.goal.requires_storage_label)
+        if scope.extra_node_request.wants_all_useful_nodes
         else plan.goal
     )
     wanted = {
         node.id
-        for node in nodes_for_new_followers(alive, held, goal, scope.extra_nodes, scope.skipped_node_ids)
+        for node in nodes_for_new_followers(
+            alive, held, goal, scope.extra_node_request, scope.skipped_node_ids
+        )
     }
-    if not (spare or wanted or scope.new_node_ids or scope.extra_nodes.wants_all_useful_nodes):
+    if not (spare or wanted or scope.new_node_ids or scope.extra_node_request.wants_all_useful_nodes):
         return DiskScanResult(sites)
     candidates = (
-        {node.id for node in nodes_eligible_for_followers(alive, labelled=goal.labelled)}
+        {
+            node.id
+            for node in nodes_eligible_for_followers(
+                alive, requires_storage_label=goal.requires_storage_label
+            )
+        }
         if wanted
         else set[str]()
     )
@@ -278,11 +294,18 @@ def scan_disks_and_start_followers(
     found = {
         **ours,
         "": DirectoryContents(
-            first_registry_members=plan.first_members, next_follower_number=plan.next_follower
+            first_registry_members=plan.initial_registry_followers,
+            next_follower_number=plan.next_follower_number,
         ),
     }
     placed = assign_followers_to_nodes(
-        alive, found, sites, settings.virtual, spare=spare, goal=goal, growth=scope.extra_nodes
+        alive,
+        found,
+        sites,
+        settings.simulated_region_names,
+        spare=spare,
+        goal=goal,
+        growth=scope.extra_node_request,
     )
     there = [node for node in alive if any(site.node == node.id for site in placed)]
     next_follower = next_follower_number(found, (*sites, *placed))
@@ -301,14 +324,14 @@ def scan_disks_and_start_followers(
             running, settings.data_dir, plan.record, first, next_follower
         )
     if 2 * kept < len(there):  # a new follower's number could be reused
-        placed = tuple(site for site in placed if follower_number(site.follower) < known)
+        placed = tuple(site for site in placed if parse_follower_number(site.follower) < known)
     for site in placed:
         if site not in sites:
             _start_follower_on_assigned_node(site, start)
     names = {site.follower for site in placed}
     everybody = (*placed, *(site for site in sites if site.follower not in names))
     nodes.store_follower_locations(
-        everybody, updated_storage_node_goal(alive, {site.node for site in everybody}, goal)
+        everybody, recompute_follower_node_count_target(alive, {site.node for site in everybody}, goal)
     )
 
     # A node that raylite does not need is no problem, unless it may have a missing journal.
@@ -322,7 +345,7 @@ def scan_disks_and_start_followers(
         *(f"{one.summary}. {one.advice}" for one in duplicate_journal_errors(found)),
     )
     # A node with a journal that was not placed may be a draining node that has restarted, before Ray has noticed.
-    numbers = {follower_number(site.follower) for site in placed}
+    numbers = {parse_follower_number(site.follower) for site in placed}
     done = {
         node
         for node, one in found.items()

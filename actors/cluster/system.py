@@ -115,7 +115,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
         )
         return [one.pid for one in started if processes.command_line_contains(one.pid, self.temp_dir)]
 
-    def check_stopped(self, path: Path) -> None:
+    def raise_if_processes_remain(self, path: Path) -> None:
         """Raise `Unreachable` if this cluster, which could not be joined, still has processes."""
         if self.live_processes():
             raise Unreachable(
@@ -249,7 +249,7 @@ def _first_line_of_error(error: Exception) -> str:
     return line.rpartition(". ")[0] or " ".join(message.split())
 
 
-def join(cluster: ClusterFile) -> None:
+def connect_to_recorded_cluster(cluster: ClusterFile) -> None:
     """Connect this process to the Ray cluster that a `cluster.json` describes, using that file's token.
 
     Raise `Unreachable` if the connection fails.
@@ -321,7 +321,7 @@ def start_system(
     live, held = read_data_directories(directory, virtual)
     if all(one.system_record is None for one in (directory.read_contents(), *held.values())):
         cold_location.check_cold_storage_unclaimed(cold_location.choose_cold_storage_address(directory, cold))
-    record = directory.ensure_system_record(held.values())
+    record = directory.ensure_installation_identity(held.values())
     key = derive_auth_key((ray_private.cluster_auth_token() or record.secret).encode(), record.system_id)
     address = cold_location.claim_cold_storage(directory, record, cold)
     settings = Settings(
@@ -343,8 +343,10 @@ def start_system(
     preflight.check_node_ports_and_disks(
         [one for one in live if one.id in {site.node for site in sites}], settings
     )
-    started = {site.follower: launch.start_follower(site, settings, ray_calls.call_process) for site in sites}
-    routing = launch.start_routing_actor(ray_calls.call_process, sites=sites)
+    started = {
+        site.follower: launch.start_follower(site, settings, ray_calls.call_top_level_actor) for site in sites
+    }
+    routing = launch.start_routing_actor(ray_calls.call_top_level_actor, sites=sites)
     ray_actors.gather_successful_call_results([actor.endpoint.remote() for actor in started.values()])
     if members is None:
         if record.rebuilt is not None:
@@ -364,7 +366,9 @@ def _start_registry_and_wait(plan: RegistryStartArguments, retry_seconds: float)
     """Start the registry actor, and wait until it is ready to serve requests."""
     end = time.monotonic() + retry_seconds
     while True:
-        registry = launch.start_registry(plan, ray_calls.call_process)  # a restarted actor has a new handle
+        registry = launch.start_registry(
+            plan, ray_calls.call_top_level_actor
+        )  # a restarted actor has a new handle
         try:
             ray_actors.wait_for_results([registry.ready.remote(protocol=PROTOCOL)], "the registry")
         except Unreachable:
@@ -487,7 +491,7 @@ def _choose_first_registry_members(
     The membership is stored on every node before the log is bootstrapped.
     """
     chosen = choose_followers(record.registry_id, sites, sites[0].region, settings.regions)
-    join = encode_wire_message(m.Join(record.registry_id))
+    join = encode_wire_message(m.CreateLogRequest(record.registry_id))
     answers = ray_actors.wait_for_results(
         [actors[one].ask.remote(join) for one in chosen], "durability followers"
     )
@@ -495,7 +499,7 @@ def _choose_first_registry_members(
     named = [
         Member(follower, one.incarnation)
         for follower, one in zip(chosen, joined, strict=True)
-        if isinstance(one, m.Joined)
+        if isinstance(one, m.CreateLogReply)
     ]
     if len(named) < limits.FOLLOWERS:
         reason = (
@@ -518,16 +522,20 @@ def _bootstrap_registry_log(record: SystemRecord, members: Members, started: Map
     """
     base = log_start_after_recovery(record.rebuilt, members) if record.rebuilt else None
     requests = {
-        one.follower: m.Bootstrap(record.registry_id, one.incarnation, members, base)
+        one.follower: m.BootstrapLogRequest(record.registry_id, one.incarnation, members, base)
         for one in members.current
     }
-    responses = _call_followers({name: started[name] for name in requests if name in started}, requests)
-    bootstrapped = sum(isinstance(one, m.Bootstrapped) for one in responses)
+    responses = _send_requests_to_followers(
+        {name: started[name] for name in requests if name in started}, requests
+    )
+    bootstrapped = sum(isinstance(one, m.BootstrapLogReply) for one in responses)
     if bootstrapped >= majority(len(requests)):
         return
     data_format.check_followers_support_format(responses)
-    held = _call_followers(started, dict.fromkeys(started, m.InspectLog(record.registry_id)))
-    if not any(isinstance(one, m.LogStatus) and one.tail.sequence for one in held):
+    held = _send_requests_to_followers(
+        started, dict.fromkeys(started, m.LogStatusRequest(record.registry_id))
+    )
+    if not any(isinstance(one, m.LogStatusReply) and one.last_entry_position.sequence for one in held):
         raise Unreachable(
             "the registry",
             f"only {bootstrapped} of {len(requests)} followers can read the catalogue of databases, "
@@ -537,8 +545,8 @@ def _bootstrap_registry_log(record: SystemRecord, members: Members, started: Map
         )
 
 
-def _call_followers(
-    actors: Mapping[str, Any], messages: Mapping[str, m.Bootstrap | m.InspectLog]
+def _send_requests_to_followers(
+    actors: Mapping[str, Any], messages: Mapping[str, m.BootstrapLogRequest | m.LogStatusRequest]
 ) -> list[object]:
     calls = [actor.ask.remote(encode_wire_message(messages[name])) for name, actor in actors.items()]
     return [decode_wire_message(answer) for answer in ray_actors.gather_successful_call_results(calls)]

@@ -35,21 +35,21 @@ class FencedStore:
     """
 
     def __init__(self, address: str, connect: Callable[[], Store], is_fenced: Callable[[], bool]) -> None:
-        self._address, self._connect_to_store, self._is_fenced = address, connect, is_fenced
+        self._path_or_url, self._connect_to_store, self._is_fenced = address, connect, is_fenced
         self._connected_store: Store | None = None
 
     @property
-    def address(self) -> str:
+    def path_or_url(self) -> str:
         """The store's path or URL, for messages."""
-        return self._address
+        return self._path_or_url
 
     def put(self, name: str, data: bytes) -> None:
         """Create an object unless its name is taken. See `Store.put`."""
         self._get_connected_store().put(name, data)
 
-    def sync(self, name: str) -> None:
-        """Make sure that an object found by `list` is durable. See `Store.sync`."""
-        self._get_connected_store().sync(name)
+    def ensure_object_durable(self, name: str) -> None:
+        """Make sure that an object found by `list` is durable. See `Store.ensure_object_durable`."""
+        self._get_connected_store().ensure_object_durable(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""

@@ -20,7 +20,7 @@ from raylite.actors.cold.segment import LogChunkIndexRecord, SegmentIndex, encod
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import EmptyDatabasePageSource, PageSource, SnapshotUpload, write_snapshot
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt
 from raylite.policies.limits import LOG_SEGMENTS_BEFORE_SNAPSHOT, MIN_LOG_BYTES_BEFORE_SNAPSHOT
 
@@ -173,7 +173,7 @@ class Archive:
             if (name := _try_parse_segment_name(one.name))
         ]
 
-    def inspect(self) -> ArchiveState | None:
+    def read_state(self) -> ArchiveState | None:
         """Find out how far the archive can restore the database. Return None if it has no snapshot yet.
 
         The last segment is verified in full, because its uploader may have died before reading it back.
@@ -203,7 +203,7 @@ class Archive:
         Objects named in `without` are not used. If `goal` cannot be reached, raise `Corrupt` if any object was
         excluded or any manifest is unreadable, and otherwise `BookmarkError`.
         """
-        if goal.history != initial_bookmark(self.database_id).history:
+        if goal.history != empty_log_bookmark(self.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         problems: dict[str, str] = {}
         for manifest in self._read_manifests(without, problems, goal):
@@ -264,7 +264,7 @@ class Archive:
             )
             if best is None or chain.end_position_sort_key > best.segment_chain.end_position_sort_key:
                 best = self._build_archive_state(
-                    manifest, chain, {str(name): one.size for name, one in listed}
+                    manifest, chain, {str(name): one.size_bytes for name, one in listed}
                 )
             if best.segment_chain.end_position_sort_key >= end_position_sort_key:
                 return msgspec.structs.replace(best, problems=tuple(problems.values()))

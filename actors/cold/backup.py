@@ -13,7 +13,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.restore import map_with_read_ahead, restore
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.actors.sqlite.engine import ExtensionFactories
+from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.errors import Corrupt
 
@@ -35,11 +35,11 @@ def copy_store(source: Store, target: Store, on_progress: CopyProgressCallback) 
     # This listing comes after that of the manifests, so it includes every object that they need.
     others = [one for one in source.list(names.DATABASES_FOLDER) if not names.is_manifest(one.name)]
     missing = [[one for one in group if one.name not in existing] for group in (others, manifests)]
-    size, copied_bytes = sum(one.size for group in missing for one in group), 0
+    size_bytes, copied_bytes = sum(one.size_bytes for group in missing for one in group), 0
     for group in missing:
         for copied in map_with_read_ahead(partial(_copy_object, source, target), group):
             copied_bytes += copied
-            on_progress(copied_bytes, size)
+            on_progress(copied_bytes, size_bytes)
     for one in (
         *source.list(marker.SUCCESSOR_OWNER_MARKERS_FOLDER),
         ObjectInfo(marker.FIRST_OWNER_MARKER_NAME, 0, 0.0),
@@ -52,7 +52,7 @@ def _copy_object(source: Store, target: Store, one: ObjectInfo) -> int:
     data = source.read(one.name)
     if data is not None:  # otherwise retention deleted it after the listing, so it is not needed
         target.put(one.name, data)
-    return one.size
+    return one.size_bytes
 
 
 class BackupVerification(msgspec.Struct, frozen=True):
@@ -69,7 +69,7 @@ class BackupVerification(msgspec.Struct, frozen=True):
 
 
 def verify_backup(
-    store: Store, database_id: str, folder: Path, extensions: ExtensionFactories
+    store: Store, database_id: str, folder: Path, extensions: EngineExtensionFactories
 ) -> BackupVerification:
     """Test a backup: restore a database's newest state into `folder`, and run SQLite's integrity check.
 
@@ -77,7 +77,7 @@ def verify_backup(
     """
     archive, path = Archive(store, database_id), folder / database_id
     try:
-        archive_state = archive.inspect()
+        archive_state = archive.read_state()
         if archive_state is None:
             return BackupVerification(database_id, problems=("no snapshot of this database was found",))
         archive_state.check_no_gap()

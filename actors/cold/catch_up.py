@@ -42,7 +42,7 @@ def catch_up_file_to_entry(
     try:
         return _apply_log_or_restore_file(archive, generation, goal)
     except BookmarkError as error:
-        raise Unreachable(f"cold storage {archive.store.address}", error.summary) from error
+        raise Unreachable(f"cold storage {archive.store.path_or_url}", error.summary) from error
 
 
 def catch_up(
@@ -59,7 +59,7 @@ def catch_up(
     """
     while True:
         began = boottime()
-        archive_state = archive.inspect()
+        archive_state = archive.read_state()
         if (
             archive_state is None
             or archive_state.newest_restore_point.bookmark.sequence <= generation.applied_position.sequence
@@ -68,7 +68,7 @@ def catch_up(
         goal = archive_state.newest_restore_point.bookmark
         if until is not None and (goal.epoch, goal.sequence) > (until.epoch, until.sequence):
             raise Unreachable(
-                f"cold storage {archive.store.address}",
+                f"cold storage {archive.store.path_or_url}",
                 f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
         generation = _apply_log_or_restore_file(archive, generation, goal)

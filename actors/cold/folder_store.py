@@ -89,7 +89,7 @@ class FolderStore(StoreWithTimeouts):
         """Create an object unless its name is taken. See `Store.put`."""
         self._call_with_timeout(lambda: self._put(name, data))
 
-    def sync(self, name: str) -> None:
+    def ensure_object_durable(self, name: str) -> None:
         """Make an object found by `list` durable by fsyncing its folder.
 
         Its bytes and the parent folders were fsynced before the object got its name.
@@ -166,7 +166,7 @@ class FolderStore(StoreWithTimeouts):
                 "so the directory was replaced or its disk is not mounted"
             )
             raise Unreachable(
-                f"cold storage {self.address}",
+                f"cold storage {self.path_or_url}",
                 reason,
                 "Mount the disk or put the original directory back, then try again.",
             )
@@ -235,7 +235,7 @@ def _read_owner_marker(path: str) -> bytes:
 def _fsync(path: Path, flags: int) -> None:
     descriptor = os.open(path, flags | os.O_CLOEXEC)
     try:
-        machine.current_machine.sync(descriptor)
+        machine.current_machine.fsync(descriptor)
     finally:
         os.close(descriptor)
 

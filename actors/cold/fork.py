@@ -24,7 +24,7 @@ from raylite.actors.cold.manifest import (
     write_manifest,
 )
 from raylite.actors.cold.store import fetch_object
-from raylite.policies.bookmark import Bookmark, extend_log_digest, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark, extend_log_digest
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
@@ -47,7 +47,7 @@ def fork_start_position(fork_id: str, parent: Bookmark) -> Bookmark:
     It differs from the position at which other logs start, so that a file that was built from the empty database is
     never mistaken for the fork's.
     """
-    start = initial_bookmark(fork_id)
+    start = empty_log_bookmark(fork_id)
     return Bookmark(0, 1, start.history, extend_log_digest(start.digest, str(parent).encode()))
 
 
@@ -69,7 +69,7 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     _check_source_snapshot_exists(archive, plan)
     if clock() > deadline:
         raise Unreachable(
-            f"cold storage {archive.store.address}",
+            f"cold storage {archive.store.path_or_url}",
             f"copying the database for a fork timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
         )
     return write_manifest(archive.store, manifest)
@@ -81,7 +81,7 @@ def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> M
     time_us = last.time_us if last else parent.snapshot_state.time_us
     tails, part = [*parent.ancestor_log_ranges], list[str]()
     sizes = (
-        {str(name): one.size for name, one in archive.list_segments(plan.segment_chain.start_position)}
+        {str(name): one.size_bytes for name, one in archive.list_segments(plan.segment_chain.start_position)}
         if ranges
         else {}
     )

@@ -22,7 +22,7 @@ from raylite.actors.cold.names import (
 )
 from raylite.actors.cold.store import Store, fetch_object
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, ParameterError
 from raylite.policies.quorum import Members
 
@@ -148,7 +148,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
                 where,
                 "the database id, bookmark or time inside the snapshot does not match its object name",
             )
-        if state.bookmark.history != initial_bookmark(state.database_id).history:
+        if state.bookmark.history != empty_log_bookmark(state.database_id).history:
             raise Corrupt("cold storage", where, "the snapshot has a bookmark of another database")
         if state.page_size != PAGE_SIZE or state.page_count < 1 or not self.chunks:
             raise Corrupt(

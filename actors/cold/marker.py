@@ -120,7 +120,7 @@ def _read_current_marker(store: Store) -> _CurrentOwnerMarker | None:
     if data is None:
         return None
     marker = decode_single_envelope(
-        _OWNER_MARKER_MAGIC, data, OwnerMarker, f"{store.address}/{name}", DATA_FORMAT_VERSION
+        _OWNER_MARKER_MAGIC, data, OwnerMarker, f"{store.path_or_url}/{name}", DATA_FORMAT_VERSION
     )
     return _CurrentOwnerMarker(
         marker, envelope_version(data), f"{SUCCESSOR_OWNER_MARKERS_FOLDER}/{len(successors) + 1:08x}"
@@ -131,7 +131,7 @@ def _read_current_marker_or_raise(store: Store) -> _CurrentOwnerMarker:
     current = _read_current_marker(store)
     if current is None:
         raise Unreachable(
-            f"cold storage {store.address}",
+            f"cold storage {store.path_or_url}",
             "the marker file that identifies raylite's cold storage was not found, so the location is wrong "
             "or is not shared with this node",
             "Check the path or URL. Every node must see the same storage at the location given to "
@@ -143,5 +143,5 @@ def _read_current_marker_or_raise(store: Store) -> _CurrentOwnerMarker:
 def _read_marker_and_check_owner(store: Store, system_id: str) -> _CurrentOwnerMarker:
     current = _read_current_marker_or_raise(store)
     if current.marker.system_id != system_id:
-        raise ForeignDirectory(store.address, f"system {current.marker.system_id}", f"system {system_id}")
+        raise ForeignDirectory(store.path_or_url, f"system {current.marker.system_id}", f"system {system_id}")
     return current

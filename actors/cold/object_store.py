@@ -25,7 +25,7 @@ from obstore.store import from_url
 
 from raylite.actors.cold import aws_profile
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.actors.platform.executor import DaemonExecutor
+from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.actors.platform.machine import describe_exception, token_hex
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
@@ -59,7 +59,7 @@ _HTTP_PRECONDITION_FAILED_TEXT: Final = "412 Precondition Failed"
 _PUT_CONFLICT_BACKOFF: Final = Backoff(OBJECT_PUT_CONFLICT_RETRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS)
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _ACCESS_DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
-_REQUEST_EXECUTOR: Final = DaemonExecutor(1024, "cold-storage")
+_REQUEST_EXECUTOR: Final = DaemonThreadPoolExecutor(1024, "cold-storage")
 """The thread pool that sends requests to cold storage.
 
 It stays far below its maximum size, because its callers run in smaller pools.
@@ -70,13 +70,13 @@ class StoreWithTimeouts(Store):
     """The base class of object stores that run each request on a thread, with a timeout of `seconds`."""
 
     def __init__(self, address: str, seconds: float) -> None:
-        self._address, self._timeout_seconds = address, seconds
+        self._path_or_url, self._timeout_seconds = address, seconds
         self._call_runner = TimeoutCallRunner(f"cold storage {address}")
 
     @property
-    def address(self) -> str:
+    def path_or_url(self) -> str:
         """The store's path or URL, for messages."""
-        return self._address
+        return self._path_or_url
 
     def now(self) -> float:
         """Return the time on the store's clock, by writing a probe object and reading its modification time.
@@ -89,7 +89,8 @@ class StoreWithTimeouts(Store):
         now = next((one.modified_at for one in probes if one.name == name), None)
         if now is None:
             raise Unreachable(
-                f"cold storage {self._address}", f"object {name} was written but is missing from the listing"
+                f"cold storage {self._path_or_url}",
+                f"object {name} was written but is missing from the listing",
             )
         for one in probes:
             if one.name == name or one.modified_at < now - COLD_TEMP_FILE_EXPIRY_SECONDS:
@@ -105,7 +106,7 @@ class StoreWithTimeouts(Store):
             ValueError,
             NotImplementedError,  # the provider lacks the operation
         ) as error:
-            raise translate_error(self._address, error) from error
+            raise translate_error(self._path_or_url, error) from error
 
 
 class ObjectStore(StoreWithTimeouts):
@@ -133,12 +134,15 @@ class ObjectStore(StoreWithTimeouts):
                 f"the object {name!r} was not stored, "
                 f"because {OBJECT_PUT_CONFLICT_MAX_ATTEMPTS} attempts conflicted with other requests"
             )
-            raise Unreachable(f"cold storage {self._address}", reason)
+            raise Unreachable(f"cold storage {self._path_or_url}", reason)
 
         self._call_with_timeout(create_with_retries)
 
-    def sync(self, name: str) -> None:
-        """Do nothing, because every object that a cloud provider lists is already durable. See `Store.sync`."""
+    def ensure_object_durable(self, name: str) -> None:
+        """Do nothing, because every object that a cloud provider lists is already durable.
+
+        See `Store.ensure_object_durable`.
+        """
 
     def _put_if_absent(self, name: str, data: bytes) -> bool:
         """Send one request to create an object unless it exists. Return whether the object exists afterwards."""
@@ -334,7 +338,7 @@ class BackgroundCall(Generic[ResultT]):
         ended: Callable[[BackgroundCall[ResultT]], None] = _mark_call_done,
         start: Callable[[Callable[[], None]], object] = _start_daemon_thread,
     ) -> None:
-        self.done_event = machine.current_machine.new_event()
+        self.done_event = machine.current_machine.new_threading_event()
         self.is_abandoned = False
         self._function, self._on_ended = call, ended
         self._return_value_holder: list[ResultT] = []

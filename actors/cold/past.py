@@ -14,11 +14,11 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.restore import restore
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.sqlite.connection import heap_limit_bytes
-from raylite.actors.sqlite.engine import Engine, ExtensionFactories
+from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import FileSystem, RealFileSystem, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import BookmarkError, Corrupt, StorageFull
 from raylite.policies.limits import COLD_CACHE_BYTES, COLD_TEMP_FILE_EXPIRY_SECONDS
@@ -48,7 +48,7 @@ class TimeTravelFileCache:
 
         A missing file is restored from cold storage, and the errors of that restore propagate.
         """
-        if goal.history != initial_bookmark(archive.database_id).history:
+        if goal.history != empty_log_bookmark(archive.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         path = self._directory / f"{archive.database_id}.{goal}{_CACHED_FILE_SUFFIX}"
         if not self._mark_recently_used(path):
@@ -110,7 +110,7 @@ class TimeTravelFileCache:
         return has_evicted
 
 
-def check_integrity(path: Path, extensions: ExtensionFactories) -> list[str]:
+def check_integrity(path: Path, extensions: EngineExtensionFactories) -> list[str]:
     """Run SQLite's integrity check on a database file, and return the problems that it finds.
 
     The check needs `extensions` for the virtual tables and SQL functions that the schema uses. It does not
@@ -137,14 +137,14 @@ def copy_live_database(snapshot: Snapshot, folder: Path) -> Path:
     try:
         with translate_disk_full(folder):
             folder.mkdir(parents=True)
-        snapshot.copy(folder / "live", lambda _: None)
+        snapshot.copy_to_file_and_close(folder / "live", lambda _: None)
     finally:
         snapshot.close()
     return folder / "live"
 
 
 def compare_restore_with_live_file(
-    archive: Archive, goal: Bookmark, live: Path, extensions: ExtensionFactories
+    archive: Archive, goal: Bookmark, live: Path, extensions: EngineExtensionFactories
 ) -> Verified | Corrupt:
     """Restore a database from cold storage as of the log entry `goal`, and compare it with `live`. Blocks.
 
@@ -158,7 +158,7 @@ def compare_restore_with_live_file(
         restore(archive, goal, RealFileSystem(), restored)
     except Corrupt as error:
         return Verified(str(goal), 0, "", (error.summary,))
-    found = _compare_files(goal, live, restored, extensions)
+    found = _compare_live_and_restored_files(goal, live, restored, extensions)
     if found.problems:
         corruption = check_integrity(live, extensions)
         if corruption:
@@ -170,7 +170,9 @@ def compare_restore_with_live_file(
     return found
 
 
-def _compare_files(goal: Bookmark, live: Path, restored: Path, extensions: ExtensionFactories) -> Verified:
+def _compare_live_and_restored_files(
+    goal: Bookmark, live: Path, restored: Path, extensions: EngineExtensionFactories
+) -> Verified:
     digest = blake2b(digest_size=16)
     different: list[int] = []
     for number, (live_page, restored_page) in enumerate(

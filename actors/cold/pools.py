@@ -13,14 +13,14 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonExecutor
+from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
 
-_UPLOAD_EXECUTOR: Final = DaemonExecutor(16, "cold-upload")
-_RESTORE_EXECUTOR: Final = DaemonExecutor(8, "cold-restore")
-_TIME_TRAVEL_AND_FORK_EXECUTOR: Final = DaemonExecutor(8, "cold-read")
-_HISTORICAL_QUERY_EXECUTOR: Final = DaemonExecutor(16, "cold-query")
-_SNAPSHOT_AND_RETENTION_EXECUTOR: Final = DaemonExecutor(4, "cold-maintenance")
-_RESTORE_CHECK_LIMITER_EXECUTOR: Final = DaemonExecutor(2, "cold-drill")
+_UPLOAD_EXECUTOR: Final = DaemonThreadPoolExecutor(16, "cold-upload")
+_RESTORE_EXECUTOR: Final = DaemonThreadPoolExecutor(8, "cold-restore")
+_TIME_TRAVEL_AND_FORK_EXECUTOR: Final = DaemonThreadPoolExecutor(8, "cold-read")
+_HISTORICAL_QUERY_EXECUTOR: Final = DaemonThreadPoolExecutor(16, "cold-query")
+_SNAPSHOT_AND_RETENTION_EXECUTOR: Final = DaemonThreadPoolExecutor(4, "cold-maintenance")
+_RESTORE_CHECK_LIMITER_EXECUTOR: Final = DaemonThreadPoolExecutor(2, "cold-drill")
 _MAX_RESTORE_CHECK_SLOT_SECONDS: Final = 3600.0
 """How long a test restore may hold its slot and delay other test restores. After that it continues without a slot."""
 
@@ -66,7 +66,11 @@ async def acquire_restore_check_slot() -> AsyncGenerator[None]:
     The slots limit how many checks a process runs at once. Each is a blocked thread of a small pool, so the
     limit applies across all event loops.
     """
-    loop, granted, finished = asyncio.get_running_loop(), asyncio.Event(), machine.current_machine.new_event()
+    loop, granted, finished = (
+        asyncio.get_running_loop(),
+        asyncio.Event(),
+        machine.current_machine.new_threading_event(),
+    )
 
     def hold() -> None:
         loop.call_soon_threadsafe(granted.set)

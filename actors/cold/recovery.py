@@ -23,7 +23,7 @@ from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log_index import LogBase
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
 from raylite.policies.quorum import Members
@@ -44,17 +44,17 @@ class RecoveryStagingStore:
         )
 
     @property
-    def address(self) -> str:
+    def path_or_url(self) -> str:
         """The store's path or URL, for messages."""
-        return self._store.address
+        return self._store.path_or_url
 
     def put(self, name: str, data: bytes) -> None:
         """Create an object unless its name is taken. See `Store.put`."""
         self._store.put(self._staged_object_name(name), data)
 
-    def sync(self, name: str) -> None:
-        """Make sure that an object found by `list` is durable. See `Store.sync`."""
-        self._store.sync(name)
+    def ensure_object_durable(self, name: str) -> None:
+        """Make sure that an object found by `list` is durable. See `Store.ensure_object_durable`."""
+        self._store.ensure_object_durable(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
@@ -127,7 +127,7 @@ def plan_recovery(archive: Archive) -> RecoveryPoint:
     For an empty archive, that entry is the start of the log. Raises `Corrupt` if the archived log has a gap
     or no usable snapshot. The store's errors propagate.
     """
-    archive_state = archive.inspect()
+    archive_state = archive.read_state()
     listed = archive.list_segments()
     epochs = [name.last_position.epoch for name, _ in listed] + [
         name.bookmark.epoch for name, _ in archive.list_snapshots()
@@ -145,7 +145,7 @@ def plan_recovery(archive: Archive) -> RecoveryPoint:
             names.archive_folder(archive.database_id),
             "log segments exist, but the snapshot that they start from is missing",
         )
-    return RecoveryPoint(str(initial_bookmark(archive.database_id)), 0, (), epoch)
+    return RecoveryPoint(str(empty_log_bookmark(archive.database_id)), 0, (), epoch)
 
 
 def upload_epoch_start_entry(
@@ -156,7 +156,7 @@ def upload_epoch_start_entry(
     The call is idempotent. The errors of `Archive.upload_segment` propagate.
     """
     after = Bookmark.parse(rebuilt.bookmark)
-    if after == initial_bookmark(archive.database_id):
+    if after == empty_log_bookmark(archive.database_id):
         archive.upload_empty_database_snapshot(snapshot_upload)
     entry = _build_epoch_start_entry(rebuilt)
     assert isinstance(entry.encoded_bytes_or_wal_chunk, bytes), "an entry without pages is one log chunk"
@@ -178,7 +178,7 @@ def read_archived_history(archive: Archive) -> LogHistory | None:
     Return None if the archive is empty or corrupt.
     """
     try:
-        archive_state = archive.inspect()
+        archive_state = archive.read_state()
         return (
             LogHistory(
                 archive_state.newest_restore_point.bookmark,

@@ -90,7 +90,7 @@ class RetentionPass:
         skew = now - self._clock()
         if abs(skew) > MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS:
             return RetentionResult(
-                failure_reason=f"the clock of cold storage {self._store.address} differs from this node's clock by "
+                failure_reason=f"the clock of cold storage {self._store.path_or_url} differs from this node's clock by "
                 f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"
             )
         trusted = advance_lagging_retention_clock(self._store, now)
@@ -98,7 +98,7 @@ class RetentionPass:
             return RetentionResult()
         now = trusted
         try:
-            archive_state = self._archive.inspect()
+            archive_state = self._archive.read_state()
             base = (
                 self._find_oldest_snapshot_to_keep(archive_state, now - self._retention_seconds)
                 if archive_state

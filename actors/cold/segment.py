@@ -23,8 +23,8 @@ from raylite.actors.cold.codec import (
     encode_envelope,
 )
 from raylite.actors.cold.names import SegmentName, is_valid_database_id
-from raylite.actors.core.chunk import check_version, decode_header, parse_chunk_metadata
-from raylite.policies.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, initial_bookmark
+from raylite.actors.core.chunk import check_chunk_format_version, decode_header, parse_chunk_metadata
+from raylite.policies.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import COLD_COMPRESSION_BLOCK_BYTES, MAX_COLD_OBJECT_BYTES
 
@@ -211,7 +211,7 @@ def _build_index_record(previous: Bookmark, encoded: bytes, block: int, offset: 
 def _check_chunk_against_index(
     previous: Bookmark, encoded: bytes, indexed: LogChunkIndexRecord, where: str
 ) -> None:
-    check_version(encoded, f"a log entry in cold storage object {where}")
+    check_chunk_format_version(encoded, f"a log entry in cold storage object {where}")
     try:
         actual = _build_index_record(previous, encoded, indexed.block_index, indexed.offset_in_block)
     except Corrupt as error:
@@ -225,7 +225,7 @@ def _check_chunk_against_index(
 def _has_consecutive_chunks(index: SegmentIndex) -> bool:
     """Return whether the positions and timestamps in the index are valid for consecutive chunks of one log."""
     positions = [index.after_position, *(one.position for one in index.log_chunks)]
-    history = initial_bookmark(index.database_id).history
+    history = empty_log_bookmark(index.database_id).history
     is_well_formed = all(
         one.history == history and len(one.history) == DATABASE_ID_HASH_BYTES and len(one.digest) == LOG_DIGEST_BYTES
         and 0 <= one.epoch < 1 << 32 and 0 <= one.sequence < 1 << 64

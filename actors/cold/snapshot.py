@@ -21,7 +21,7 @@ from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, SnapshotSta
 from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName
 from raylite.actors.cold.store import Store, fetch_range
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.limits import (
     COLD_SNAPSHOT_CHUNK_BYTES,
@@ -59,7 +59,7 @@ class EmptyDatabasePageSource(msgspec.Struct, frozen=True):
     @property
     def snapshot_state(self) -> SnapshotState:
         """The metadata of the database that these pages belong to, such as its id, log position and size."""
-        return SnapshotState(self.database_id, initial_bookmark(self.database_id), 0, 1)
+        return SnapshotState(self.database_id, empty_log_bookmark(self.database_id), 0, 1)
 
     def read_pages(self, first: int, count: int) -> bytes:
         """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
@@ -100,7 +100,7 @@ def write_snapshot(
     for first in range(1, state.page_count + 1, PAGES_PER_SNAPSHOT_CHUNK):
         if upload.clock() > deadline:
             raise Unreachable(
-                f"cold storage {store.address}",
+                f"cold storage {store.path_or_url}",
                 f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
             )
         pages = _read_pages(source, first, min(PAGES_PER_SNAPSHOT_CHUNK, state.page_count + 1 - first))
@@ -112,7 +112,7 @@ def write_snapshot(
         chunks.append(by_digest[digest])
     if upload.clock() > deadline:
         raise Unreachable(
-            f"cold storage {store.address}",
+            f"cold storage {store.path_or_url}",
             f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
         )
     return write_manifest(store, Manifest(state, tuple(chunks)))

@@ -17,11 +17,11 @@ from raylite.policies.limits import MAX_COLD_OBJECT_BYTES
 class ObjectInfo(msgspec.Struct, frozen=True, order=True, gc=False):
     """One object in a listing.
 
-    `size` is in bytes, and `modified_at` in seconds since 1970 by the store's clock.
+    `size_bytes` is in bytes, and `modified_at` in seconds since 1970 by the store's clock.
     """
 
     name: str
-    size: int
+    size_bytes: int
     modified_at: float
 
 
@@ -33,7 +33,7 @@ class Store(Protocol):
     """
 
     @property
-    def address(self) -> str:
+    def path_or_url(self) -> str:
         """The store's path or URL, for messages."""
         ...
 
@@ -44,7 +44,7 @@ class Store(Protocol):
         """
         ...
 
-    def sync(self, name: str) -> None:
+    def ensure_object_durable(self, name: str) -> None:
         """Make sure that an object found by `list` is durable, because its writer may have died during `put`."""
         ...
 

@@ -35,7 +35,7 @@ def restore_point_at_time(archive: Archive, time_us: int, now_us: int) -> Restor
             timestamps to entries that may have existed by then.
         Corrupt: The archive is empty, or has a gap before that time.
     """
-    archive_state = _inspect_nonempty_archive(archive)
+    archive_state = _read_archive_state_or_raise(archive)
     newest = archive_state.newest_restore_point
     is_now = (
         time_us >= now_us - MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
@@ -54,7 +54,7 @@ def restore_point_at_time(archive: Archive, time_us: int, now_us: int) -> Restor
 
 
 def _find_restore_point_by_time(archive: Archive, time_us: int) -> RestorePoint:
-    archive_state = _inspect_nonempty_archive(archive)
+    archive_state = _read_archive_state_or_raise(archive)
     for name, _ in reversed(archive.list_snapshots()):
         chain = (
             _find_chain_from_snapshot(archive, name, archive_state.newest_restore_point.bookmark)
@@ -73,7 +73,7 @@ def _find_restore_point_by_time(archive: Archive, time_us: int) -> RestorePoint:
 
 def restorable_range(archive: Archive) -> RestorableRange:
     """Return the range of entries that the archive can restore. Raise `Corrupt` if the archive is empty."""
-    archive_state = _inspect_nonempty_archive(archive)
+    archive_state = _read_archive_state_or_raise(archive)
     for name, _ in archive.list_snapshots():
         chain = _find_chain_from_snapshot(archive, name, archive_state.newest_restore_point.bookmark)
         if chain is not None:
@@ -84,8 +84,8 @@ def restorable_range(archive: Archive) -> RestorableRange:
     return RestorableRange(RestorePoint(state.bookmark, state.time_us), archive_state.newest_restore_point)
 
 
-def _inspect_nonempty_archive(archive: Archive) -> ArchiveState:
-    archive_state = archive.inspect()
+def _read_archive_state_or_raise(archive: Archive) -> ArchiveState:
+    archive_state = archive.read_state()
     if archive_state is None:
         raise Corrupt(
             "cold storage", f"database id {archive.database_id}", "no snapshot of this database was found"

@@ -41,7 +41,7 @@ class UploadState(msgspec.Struct, frozen=True):
     failure_reason: str
 
 
-class InspectArchiveAction(msgspec.Struct, frozen=True):
+class ReadArchiveStateAction(msgspec.Struct, frozen=True):
     """Tells the uploader to find out where the archived log ends."""
 
 
@@ -73,7 +73,7 @@ class UploadSchedule:
         self._failure_count = 0
         self._retry_at = 0.0
         self._failure_reason = ""
-        self._inspection_deferred_until = 0.0
+        self._archive_state_read_deferred_until = 0.0
 
     def on_bytes_committed(self, size: int, now: float) -> None:
         """Record that another `size` bytes of log chunks are committed."""
@@ -94,9 +94,9 @@ class UploadSchedule:
         if not self.is_archived(position):
             self._flush_target_position = position
 
-    def defer_archive_inspection(self, until: float) -> None:
+    def defer_reading_archive_state(self, until: float) -> None:
         """Postpone the check of where the archived log ends to the time `until`, unless an upload becomes urgent."""
-        self._inspection_deferred_until = until
+        self._archive_state_read_deferred_until = until
 
     def next_attempt_at(self) -> float | None:
         """Return the time at which the next upload or inspection is due, or None if nothing is scheduled."""
@@ -105,15 +105,15 @@ class UploadSchedule:
         if self._flush_target_position or self.pending_upload_bytes >= COLD_SEGMENT_BYTES:
             return self._retry_at
         if self.archived_position is None:
-            return max(self._retry_at, self._inspection_deferred_until)
+            return max(self._retry_at, self._archive_state_read_deferred_until)
         if self._upload_pending_since is None:
             return None
         return max(self._retry_at, self._upload_pending_since + COLD_SEGMENT_SECONDS)
 
-    def begin_attempt(self, now: float) -> InspectArchiveAction | UploadSegmentAction | None:
+    def begin_due_upload_action(self, now: float) -> ReadArchiveStateAction | UploadSegmentAction | None:
         """Start the upload or inspection that is due and return it as an action, or return None if nothing is due.
 
-        Report its result with `on_archive_inspected`, `on_segment_uploaded` or `on_attempt_failed`.
+        Report its result with `on_archive_state_read`, `on_segment_uploaded` or `on_attempt_failed`.
         """
         due = self.next_attempt_at()
         if due is None or due > now:
@@ -121,13 +121,15 @@ class UploadSchedule:
         self._is_attempt_running = True
         self._bytes_committed_after_upload_began, self._first_commit_after_upload_began_at = 0, None
         if self._last_archived_chunk_position is None:
-            return InspectArchiveAction()
+            return ReadArchiveStateAction()
         # after a failure, a smaller segment may upload in time
         return UploadSegmentAction(
             self._last_archived_chunk_position, COLD_SEGMENT_BYTES >> min(self._failure_count, 2)
         )
 
-    def on_archive_inspected(self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
+    def on_archive_state_read(
+        self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float
+    ) -> None:
         """Record where the log in cold storage was found to end.
 
         `archived` is its last complete entry. `end` is its last chunk, which is later if a large entry is
@@ -173,7 +175,7 @@ class UploadSchedule:
         # A failed attempt may have uploaded something, so the next attempt inspects the archive first.
         self._last_archived_chunk_position = None
 
-    def force_archive_inspection(self) -> None:
+    def force_rereading_archive_state(self) -> None:
         """Make the uploader find out where the archived log ends before its next upload, and cancel the backoff."""
         self._last_archived_chunk_position, self._retry_at = None, 0.0
 

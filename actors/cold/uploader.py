@@ -16,7 +16,7 @@ from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.segment import SegmentIndex
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.upload_schedule import (
-    InspectArchiveAction,
+    ReadArchiveStateAction,
     UploadSchedule,
     UploadSegmentAction,
     UploadState,
@@ -28,7 +28,7 @@ from raylite.policies.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
 
 ResultT = TypeVar("ResultT")
 _UPLOAD_ERROR_PREFIX = "uploads to cold storage are failing: "
-_ARCHIVE_INSPECTION_TTL_SECONDS = 1.0
+_ARCHIVE_STATE_TTL_SECONDS = 1.0
 """How long an inspection of the archive stays valid. An upload within this time does not list the archive."""
 
 
@@ -81,7 +81,7 @@ class UploadEnvironment(Protocol):
 class ArchiveWatcher(Protocol):
     """Receives an uploader's notifications about the archive, to decide when snapshots or retention are due."""
 
-    def on_archive_inspected(self, archive_state: ArchiveState | None) -> None:
+    def on_archive_state_read(self, archive_state: ArchiveState | None) -> None:
         """Receive the result of a full inspection of the archive."""
         ...
 
@@ -118,7 +118,7 @@ class Uploader:
         )
         self.conflicting_archived_position: Bookmark | None = None
         self.archive_watcher: ArchiveWatcher | None = None
-        self._archive_inspected_at = -math.inf
+        self._archive_state_read_at = -math.inf
         self._wake_event = asyncio.Event()
         self._upload_attempt_ended_event = asyncio.Event()
         self._last_archived_timestamp_us = self._consecutive_log_read_failures = 0
@@ -170,7 +170,7 @@ class Uploader:
         Call this after uploading a snapshot of this database that is newer than all else in the archive.
         """
         self.conflicting_archived_position = None
-        self.schedule.force_archive_inspection()
+        self.schedule.force_rereading_archive_state()
         self._wake_event.set()
 
     async def run(self) -> None:
@@ -195,7 +195,7 @@ class Uploader:
         while not self.schedule.is_archived(position):
             left = end - self._environment.now()
             if left <= 0 or self.conflicting_archived_position is not None:
-                what = f"cold storage {self._archive.store.address}"
+                what = f"cold storage {self._archive.store.path_or_url}"
                 cause = (
                     self.state().failure_reason.removeprefix(_UPLOAD_ERROR_PREFIX).removeprefix(f"{what}: ")
                 )
@@ -213,12 +213,12 @@ class Uploader:
 
     async def attempt_upload_if_due(self) -> None:
         """Upload one log segment, or find out where the archived log ends, if the schedule says that either is due."""
-        action = self.schedule.begin_attempt(self._environment.now())
+        action = self.schedule.begin_due_upload_action(self._environment.now())
         if action is None:
             return
         problem = "an upload to cold storage was interrupted"
         try:
-            problem = await self._inspect_archive_or_upload_segment(action)
+            problem = await self._read_archive_state_or_upload_segment(action)
         finally:
             if problem:
                 self.schedule.on_attempt_failed(
@@ -227,12 +227,12 @@ class Uploader:
             self._archive.segment_reader.clear_cache()  # an idle database must not keep segments in memory
             self._upload_attempt_ended_event.set()
 
-    async def _inspect_archive_or_upload_segment(
-        self, action: InspectArchiveAction | UploadSegmentAction
+    async def _read_archive_state_or_upload_segment(
+        self, action: ReadArchiveStateAction | UploadSegmentAction
     ) -> str:
         """Inspect the archive or upload a segment. Return a description of the failure, or "" on success."""
-        is_fresh = self._environment.now() - self._archive_inspected_at < _ARCHIVE_INSPECTION_TTL_SECONDS
-        self._archive_inspected_at = -math.inf
+        is_fresh = self._environment.now() - self._archive_state_read_at < _ARCHIVE_STATE_TTL_SECONDS
+        self._archive_state_read_at = -math.inf
         try:
             if isinstance(action, UploadSegmentAction) and not self._committed_log.estimate_bytes_after(
                 action.after_position
@@ -240,17 +240,17 @@ class Uploader:
                 # a flush uploaded these bytes before they were counted
                 self.schedule.on_segment_uploaded(action.after_position, None, 0, drained=True)
                 return ""
-            if isinstance(action, InspectArchiveAction) or (
+            if isinstance(action, ReadArchiveStateAction) or (
                 not is_fresh
                 and await self._environment.run_in_thread(
                     partial(self._has_other_uploader, action.after_position)
                 )
             ):
-                archive_state = await self._environment.run_in_thread(self._archive.inspect)
+                archive_state = await self._environment.run_in_thread(self._archive.read_state)
                 if not await self.archive_matches_own_log(archive_state):
                     return self.state().failure_reason
-                if isinstance(action, InspectArchiveAction):
-                    await self._record_archive_inspection(archive_state)
+                if isinstance(action, ReadArchiveStateAction):
+                    await self._record_archived_log_end(archive_state)
                     return ""
             await self._upload_segment(action)
             if self.archive_watcher is not None and not is_fresh:
@@ -268,15 +268,15 @@ class Uploader:
             for name, _ in self._archive.list_segments(end)
         )
 
-    async def _record_archive_inspection(self, found: ArchiveState | None) -> None:
+    async def _record_archived_log_end(self, found: ArchiveState | None) -> None:
         archived, end = await self._environment.run_in_thread(partial(self._find_archived_log_end, found))
-        self.schedule.on_archive_inspected(
+        self.schedule.on_archive_state_read(
             archived, end, self._committed_log.estimate_bytes_after(archived), self._environment.now()
         )
-        self._archive_inspected_at = self._environment.now()
+        self._archive_state_read_at = self._environment.now()
         self._on_archived(archived)
         if self.archive_watcher is not None:
-            self.archive_watcher.on_archive_inspected(found)
+            self.archive_watcher.on_archive_state_read(found)
 
     def _find_archived_log_end(self, archive_state: ArchiveState | None) -> tuple[Bookmark, Bookmark]:
         """Return the positions of the last complete entry and of the last log chunk in cold storage.
@@ -289,7 +289,7 @@ class Uploader:
             if (
                 archive_state.segment_chain.ranges
             ):  # the segment's uploader may have died before it was durable
-                self._archive.store.sync(str(archive_state.segment_chain.ranges[-1].segment))
+                self._archive.store.ensure_object_durable(str(archive_state.segment_chain.ranges[-1].segment))
             return archive_state.newest_restore_point.bookmark, archive_state.segment_chain.end_position
         # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.
         snapshot_upload = SnapshotUpload(self._environment.new_upload_id(), self._environment.now)

@@ -12,10 +12,10 @@ import msgspec
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.log_index import LogBase
-from raylite.actors.core.progress import PeerProgress, PeerState
+from raylite.actors.core.progress import PeerProgress, PeerReplicationState
 from raylite.actors.core.quorum import CommitIndex
 from raylite.actors.core.sending import AppendSender, SendAppend
-from raylite.actors.core.window import ChunkWindow
+from raylite.actors.core.window import RecentLogChunkWindow
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member
 
@@ -32,7 +32,7 @@ class FetchChunksFromFollower(msgspec.Struct, frozen=True):
 
 
 class ForwardChunksToLaggingPeer(msgspec.Struct, frozen=True):
-    """An effect: send a lagging peer an `Append` with the log chunks that were fetched from another follower."""
+    """An effect: send a lagging peer an `AppendRequest` with the log chunks that were fetched from another follower."""
 
     peer_id: str
     message_number: int
@@ -42,7 +42,7 @@ class ForwardChunksToLaggingPeer(msgspec.Struct, frozen=True):
     commit_position: Bookmark
 
 
-class SendRebase(msgspec.Struct, frozen=True):
+class SendResetLogBase(msgspec.Struct, frozen=True):
     """An effect: tell a lagging follower to restart its log after the committed entry `new_log_base`.
 
     The other followers have compacted the entries that it lacks.
@@ -61,7 +61,7 @@ class PeerCatchUp:
 
     def __init__(
         self,
-        window: ChunkWindow,
+        window: RecentLogChunkWindow,
         peers: dict[str, PeerProgress],
         commit_index: CommitIndex,
         sender: AppendSender,
@@ -92,8 +92,8 @@ class PeerCatchUp:
         behind = [
             peer
             for peer in self._peers.values()
-            if peer.state is PeerState.STREAMING
-            and peer.next_chunk_ordinal < self._chunk_window.first_ordinal
+            if peer.state is PeerReplicationState.STREAMING
+            and peer.next_chunk_ordinal < self._chunk_window.first_chunk_ordinal
         ]
         return [
             fetch
@@ -102,21 +102,24 @@ class PeerCatchUp:
         ]
 
     def on_append_acknowledged(
-        self, peer: PeerProgress, reply: m.Appended, now: float
+        self, peer: PeerProgress, reply: m.AppendReply, now: float
     ) -> list[FetchChunksFromFollower]:
         """Fetch more chunks for a peer that acknowledged a position older than the leader's in-memory window.
 
         Stale replies are ignored.
         """
-        probed = peer.state is PeerState.PROBING and peer.was_message_sent_since_probe(reply.number)
+        probed = peer.state is PeerReplicationState.PROBING and peer.was_message_sent_since_probe(
+            reply.message_number
+        )
         if probed or (
-            peer.state is PeerState.CATCHING_UP and reply.position == peer.last_catch_up_position_sent
+            peer.state is PeerReplicationState.CATCHING_UP
+            and reply.match_position == peer.last_catch_up_position_sent
         ):
-            return self.start_fetching_chunks(peer, reply.position, now)
+            return self.start_fetching_chunks(peer, reply.match_position, now)
         return []
 
     def forward_chunks(
-        self, peer: PeerProgress, reply: m.Chunks, chunks: Sequence[Chunk], now: float
+        self, peer: PeerProgress, reply: m.ReadChunksReply, chunks: Sequence[Chunk], now: float
     ) -> list[ForwardChunksToLaggingPeer]:
         """Send the lagging peer those of the fetched chunks that are known to belong to this leader's log."""
         count = next(
@@ -136,24 +139,26 @@ class PeerCatchUp:
         commit_position = self._commit_position_capped_to_chunks(chunks[:count])
         return [
             ForwardChunksToLaggingPeer(
-                peer.id, number, reply.after, reply.chunks[:count], position, commit_position
+                peer.id, number, reply.after_position, reply.chunks[:count], position, commit_position
             )
         ]
 
-    def send_new_log_base(self, peer: PeerProgress, base: LogBase, now: float) -> list[SendRebase]:
+    def send_new_log_base(self, peer: PeerProgress, base: LogBase, now: float) -> list[SendResetLogBase]:
         """Tell a lagging follower to discard its log and continue after the committed entry `base`.
 
         Only cold storage has the earlier entries.
         """
         self._append_sender.last_message_number += 1
         peer.record_catch_up_chunks_sent(self._append_sender.last_message_number, base.position, now)
-        return [SendRebase(peer.id, self._append_sender.last_message_number, base)]
+        return [SendResetLogBase(peer.id, self._append_sender.last_message_number, base)]
 
     def on_log_rebased_reply(
-        self, peer: PeerProgress, reply: m.Rebased, now: float
+        self, peer: PeerProgress, reply: m.ResetLogBaseReply, now: float
     ) -> Sequence[FetchChunksFromFollower | SendAppend]:
         """Handle a follower's confirmation that its log now starts at a later entry. Send it any entries after that."""
-        if peer.state is not PeerState.CATCHING_UP or not peer.was_message_sent_since_probe(reply.number):
+        if peer.state is not PeerReplicationState.CATCHING_UP or not peer.was_message_sent_since_probe(
+            reply.message_number
+        ):
             return []
         peer.record_reply(now)
         ordinal = self._chunk_window.chunk_ordinal_after_position(reply.position)
@@ -175,7 +180,8 @@ class PeerCatchUp:
         keeps in memory.
         """
         needed = max(
-            self._chunk_window.first_ordinal, self._chunk_window.chunk_ordinal_after_position(after) or 0
+            self._chunk_window.first_chunk_ordinal,
+            self._chunk_window.chunk_ordinal_after_position(after) or 0,
         )
         sources = [
             one.follower_member
@@ -183,7 +189,7 @@ class PeerCatchUp:
             if one.follower_member
             and one.follower_member != peer.follower_member
             and one.acked_chunk_ordinal >= needed
-            and one.state is PeerState.STREAMING
+            and one.state is PeerReplicationState.STREAMING
         ]
         return sources[self._append_sender.last_message_number % len(sources)] if sources else None
 

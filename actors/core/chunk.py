@@ -150,7 +150,7 @@ def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
     return header, count
 
 
-def check_version(encoded: bytes | memoryview, what: str) -> None:
+def check_chunk_format_version(encoded: bytes | memoryview, what: str) -> None:
     """Raise `UnsupportedVersion` for a stored chunk of an unknown version.
 
     Call this once a checksum has shown the bytes to be intact. Without one, `decode_header` cannot tell a new version

@@ -64,8 +64,8 @@ Effect = JournalWriteEffect | SendReply | ReadChunksAtJournalOffsets | ScanJourn
 def disk_full_reply(message: m.FollowerRequest) -> m.DiskFull | None:
     """Return the `DiskFull` reply for a request, or None if this type of request has no such reply."""
     match message:
-        case m.Append() | m.Promise() | m.Rebase():
-            return m.DiskFull(message.database, message.number, message.epoch)
+        case m.AppendRequest() | m.EpochPromiseRequest() | m.ResetLogBaseRequest():
+            return m.DiskFull(message.database_id, message.message_number, message.epoch)
         case _:
             return None
 
@@ -75,7 +75,7 @@ class FollowerLog:
 
     A request with an epoch below `promised_epoch` changes nothing. Once the log is discarded or its database is
     dropped, the follower never again answers for that log. Pass `recovered` if the log was read from disk at the time
-    `started` (see `Promised.seconds_since_log_recovery`).
+    `started` (see `EpochPromiseReply.seconds_since_log_recovery`).
 
     Attributes:
         is_discarded_as_corrupt: The log was corrupt and has been discarded.
@@ -88,7 +88,7 @@ class FollowerLog:
 
     def __init__(
         self,
-        database: str,
+        database_id: str,
         incarnation: str,
         stored: StoredLog,
         *,
@@ -99,7 +99,7 @@ class FollowerLog:
         started: float,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
-        self.database, self.incarnation, self.stored_log = database, incarnation, stored
+        self.database_id, self.incarnation, self.stored_log = database_id, incarnation, stored
         self.is_discarded_as_corrupt, self.is_database_deleted = discarded, dropped
         self.epoch_promise_and_lease = EpochPromiseAndLease(promised, started, lease_seconds)
         self.has_disk_space = True
@@ -152,8 +152,8 @@ class FollowerLog:
     def leaderless_seconds(self, now: float) -> float:
         """Return for how many seconds this log has had no leader. The result is negative during a lease.
 
-        The time counts from the expiry of the last lease or from the last request to create the log (`Join`),
-        whichever is later.
+        The time counts from the expiry of the last lease or from the last request to create the log
+        (`CreateLogRequest`), whichever is later.
         """
         return now - max(self.epoch_promise_and_lease.lease_expires_at, self._last_join_request_at)
 
@@ -163,33 +163,33 @@ class FollowerLog:
         A malformed append raises `Corrupt` and changes nothing.
         """
         match message:
-            case m.Join():
+            case m.CreateLogRequest():
                 self._last_join_request_at = now
-                return [self._join_reply(to)]
-            case m.InspectLog():
-                return [SendReply(to, self._status_reply(now))]
-            case m.Drop():
+                return [self._reply_to_create_log(to)]
+            case m.LogStatusRequest():
+                return [SendReply(to, self._log_status_reply(now))]
+            case m.DeleteDatabaseLogRequest():
                 return self._handle_drop_database(to, now)
             case _ if not self._is_current_log_incarnation(message.incarnation):
-                return [SendReply(to, self._no_such_log_reply(getattr(message, "number", 0)))]
-            case m.Bootstrap():
+                return [SendReply(to, self._no_such_log_reply(getattr(message, "message_number", 0)))]
+            case m.BootstrapLogRequest():
                 return self._handle_bootstrap(message, to)
-            case m.Promise():
+            case m.EpochPromiseRequest():
                 return self._handle_promise_request(PendingEpochPromiseRequest(message, to), now)
-            case m.Append():
+            case m.AppendRequest():
                 return self._handle_append(message, to, now)
-            case m.ReadChunks():
+            case m.ReadChunksRequest():
                 return [self._handle_read_chunks(message, to)]
-            case m.Rebase():
-                return self._handle_rebase(message, to)
-            case m.Compact():
+            case m.ResetLogBaseRequest():
+                return self._handle_reset_log_base(message, to)
+            case m.CompactLogRequest():
                 return [
                     *self._handle_compact(message),
-                    SendReply(to, m.Compacted(self.database, self.base_position)),
+                    SendReply(to, m.CompactLogReply(self.database_id, self.base_position)),
                 ]
-            case m.ReleaseLease():
+            case m.ReleaseLeaseRequest():
                 self.epoch_promise_and_lease.release_lease(message.epoch, now)
-                return [SendReply(to, m.LeaseReleased(self.database)), *self.tick(now)]
+                return [SendReply(to, m.ReleaseLeaseReply(self.database_id)), *self.tick(now)]
 
     def has_diverged_from(self, history: LogHistory) -> bool:
         """Return whether this log and a committed history have diverged, so that neither continues the other."""
@@ -198,14 +198,14 @@ class FollowerLog:
             self.commit_position
         ) or own.conflicts_with_committed_entry(history.last_entry_position)
 
-    def must_recreate_log_for_join(self, message: m.Join) -> bool:
-        """Return whether this `Join` request must start an empty log with a new random id (its incarnation).
+    def must_recreate_log_for_join(self, message: m.CreateLogRequest) -> bool:
+        """Return whether this `CreateLogRequest` must start an empty log with a new random id (its incarnation).
 
         It must if the current log was discarded as corrupt, or if the request asks to replace it. A deleted database is
         never joined again.
         """
         return not self.is_database_deleted and (
-            self.is_discarded_as_corrupt or message.former == self.incarnation
+            self.is_discarded_as_corrupt or message.incarnation_to_replace == self.incarnation
         )
 
     @property
@@ -235,14 +235,14 @@ class FollowerLog:
         )
 
     def _no_such_log_reply(self, number: int) -> m.NoSuchLog:
-        return m.NoSuchLog(self.database, number, self.is_discarded_as_corrupt, self.is_database_deleted)
+        return m.NoSuchLog(self.database_id, number, self.is_discarded_as_corrupt, self.is_database_deleted)
 
-    def _join_reply(self, to: object) -> SendReply:
+    def _reply_to_create_log(self, to: object) -> SendReply:
         if not self._is_current_log_incarnation(self.incarnation):
             return SendReply(to, self._no_such_log_reply(0))
-        return SendReply(to, m.Joined(self.database, self.incarnation))
+        return SendReply(to, m.CreateLogReply(self.database_id, self.incarnation))
 
-    def _status_reply(self, now: float) -> m.FollowerReply:
+    def _log_status_reply(self, now: float) -> m.FollowerReply:
         members, tail, lease = (
             self.log_index.members,
             self.log_index.last_entry_position,
@@ -250,12 +250,18 @@ class FollowerLog:
         )
         if members is None or not self._is_current_log_incarnation(self.incarnation):
             return self._no_such_log_reply(0)
-        return m.LogStatus(
-            self.database, self.incarnation, self.promised_epoch, tail, self.commit_position, members, lease
+        return m.LogStatusReply(
+            self.database_id,
+            self.incarnation,
+            self.promised_epoch,
+            tail,
+            self.commit_position,
+            members,
+            lease,
         )
 
     def _handle_drop_database(self, to: object, now: float) -> list[Effect]:
-        done = SendReply(to, m.Dropped(self.database))
+        done = SendReply(to, m.DeleteDatabaseLogReply(self.database_id))
         if self.is_database_deleted:
             return [done]
         self.is_database_deleted, self.is_discarded_as_corrupt = True, False
@@ -268,15 +274,17 @@ class FollowerLog:
         self.stored_log.clear()
         return [StoreLogDiscarded()]
 
-    def _handle_bootstrap(self, message: m.Bootstrap, to: object) -> list[Effect]:
+    def _handle_bootstrap(self, message: m.BootstrapLogRequest, to: object) -> list[Effect]:
         """Set the log's initial membership, and return the effects that store it and reply.
 
-        The log of a fork or of a recovered database starts after the entry `message.base`. The follower then
+        The log of a fork or of a recovered database starts after the entry `message.new_log_base`. The follower then
         also promises to reject epochs below that entry's.
         """
-        followed = self._promise_epoch_if_higher(message.base.position.epoch) if message.base else []
-        changes = self.stored_log.bootstrap(message.members, message.base)
-        return [*followed, *changes, SendReply(to, m.Bootstrapped(self.database))]
+        followed = (
+            self._promise_epoch_if_higher(message.new_log_base.position.epoch) if message.new_log_base else []
+        )
+        changes = self.stored_log.bootstrap(message.members, message.new_log_base)
+        return [*followed, *changes, SendReply(to, m.BootstrapLogReply(self.database_id))]
 
     # Promises
 
@@ -289,19 +297,19 @@ class FollowerLog:
         return self._answer_promise_request(request, now)
 
     def _answer_promise_request(self, request: PendingEpochPromiseRequest, now: float) -> list[Effect]:
-        epoch, number = request.message.epoch, request.message.number
+        epoch, message_number = request.message.epoch, request.message.message_number
         if epoch <= self.promised_epoch:
-            return [SendReply(request.reply_to, self._stale_epoch_reply(number))]
+            return [SendReply(request.reply_to, self._stale_epoch_reply(message_number))]
         members = self.log_index.members
         if members is None:
-            return [SendReply(request.reply_to, m.NoSuchLog(self.database, number))]
+            return [SendReply(request.reply_to, m.NoSuchLog(self.database_id, message_number))]
         changes = self.epoch_promise_and_lease.promise_epoch(epoch)
         index, tail = self.log_index, self._last_position_for_promise_reply()
         seconds_since_log_recovery = (
             None if self._loaded_from_disk_at is None else now - self._loaded_from_disk_at
         )
-        answer = m.Promised(
-            self.database, number, epoch, tail, self.commit_position, self.base_position, members,
+        answer = m.EpochPromiseReply(
+            self.database_id, message_number, epoch, tail, self.commit_position, self.base_position, members,
             tuple(index.epoch_table),
             index.last_entry_timestamp_us, self.wall_clock_us, seconds_since_log_recovery,
         )  # fmt: skip
@@ -311,25 +319,30 @@ class FollowerLog:
         return self.log_index.last_entry_position
 
     def _stale_epoch_reply(self, number: int) -> m.StaleEpoch:
-        return m.StaleEpoch(self.database, number, self.promised_epoch)
+        return m.StaleEpoch(self.database_id, number, self.promised_epoch)
 
     # Appends and reads
 
-    def _handle_append(self, message: m.Append, to: object, now: float) -> list[Effect]:
+    def _handle_append(self, message: m.AppendRequest, to: object, now: float) -> list[Effect]:
         if message.epoch < self.epoch_promise_and_lease.promised_epoch:
             return [
                 SendReply(
-                    to, m.StaleEpoch(self.database, message.number, self.promised_epoch, self.commit_position)
+                    to,
+                    m.StaleEpoch(
+                        self.database_id, message.message_number, self.promised_epoch, self.commit_position
+                    ),
                 )
             ]
-        chunks = self.parse_chunks(message.previous, message.chunks)
-        check_chunks_end_at_position(chunks, message.position)
+        chunks = self.parse_chunks(message.previous_position, message.chunks)
+        check_chunks_end_at_position(chunks, message.end_position)
         effects: list[Effect] = []
         if message.epoch > self.epoch_promise_and_lease.promised_epoch:
             effects += self._promise_epoch_if_higher(message.epoch)
-        lease_granted = self.epoch_promise_and_lease.renew_lease(message.epoch, message.directory, now)
-        self._leader_has_no_periodic_heartbeats = message.on_demand
-        start = self.stored_log.log_index.count_chunks_through(message.previous)
+        lease_granted = self.epoch_promise_and_lease.renew_lease(
+            message.epoch, message.leader_directory_id, now
+        )
+        self._leader_has_no_periodic_heartbeats = message.omits_periodic_heartbeats
+        start = self.stored_log.log_index.count_chunks_through(message.previous_position)
         if start is None:
             return [*effects, SendReply(to, self._log_mismatch_reply(message))]
         try:
@@ -340,19 +353,19 @@ class FollowerLog:
                 return [*effects, SendReply(to, self._log_mismatch_reply(message))]
             return [
                 *self._discard_corrupt_log(),
-                SendReply(to, m.NoSuchLog(self.database, message.number, True)),
+                SendReply(to, m.NoSuchLog(self.database_id, message.message_number, True)),
             ]
         effects += self.stored_log.advance_commit(message)
         if self._loaded_from_disk_at is not None and self._has_all_committed_entries(message):
             self._loaded_from_disk_at = None
         bootstrapped = self.stored_log.log_index.members is not None
         # Acknowledge the end of this append, never the log's tail: later entries may come from another leader.
-        position = message.position
-        answer = m.Appended(
-            self.database,
-            message.number,
+        end_position = message.end_position
+        answer = m.AppendReply(
+            self.database_id,
+            message.message_number,
             message.epoch,
-            position,
+            end_position,
             lease_granted,
             self.has_disk_space,
             bootstrapped,
@@ -360,23 +373,25 @@ class FollowerLog:
         )
         return [*effects, SendReply(to, answer)]
 
-    def _has_all_committed_entries(self, message: m.Append) -> bool:
+    def _has_all_committed_entries(self, message: m.AppendRequest) -> bool:
         """Return whether this append proves that the log has every committed entry.
 
         A leader knows all committed entries only after it has committed one in its own epoch. Catch-up appends prove
         nothing, because their commit position is capped at their own last entry.
         """
-        is_current = not message.chunks or message.committed.sequence <= message.previous.sequence
+        is_current = (
+            not message.chunks or message.commit_position.sequence <= message.previous_position.sequence
+        )
         return (
             is_current
-            and message.committed.epoch == message.epoch
-            and self.commit_position == message.committed
+            and message.commit_position.epoch == message.epoch
+            and self.commit_position == message.commit_position
         )
 
-    def _handle_compact(self, message: m.Compact) -> list[JournalWriteEffect]:
-        if self.has_diverged_from(LogHistory(message.archived, message.epochs)):
+    def _handle_compact(self, message: m.CompactLogRequest) -> list[JournalWriteEffect]:
+        if self.has_diverged_from(LogHistory(message.archived_position, message.epoch_table)):
             return []
-        return self.stored_log.compact(message.archived)
+        return self.stored_log.compact(message.archived_position)
 
     def _promise_epoch_if_higher(self, epoch: int) -> list[JournalWriteEffect]:
         """Advance the promised epoch to `epoch` if that is higher, so that leaders of lower epochs are rejected.
@@ -385,30 +400,35 @@ class FollowerLog:
         """
         return self.epoch_promise_and_lease.promise_epoch(epoch) if epoch > self.promised_epoch else []
 
-    def _log_mismatch_reply(self, message: m.Append) -> m.LogMismatch:
+    def _log_mismatch_reply(self, message: m.AppendRequest) -> m.LogMismatch:
         return m.LogMismatch(
-            self.database,
-            message.number,
+            self.database_id,
+            message.message_number,
             message.epoch,
             self.log_index.last_entry_position,
             self.commit_position,
         )
 
-    def _handle_rebase(self, message: m.Rebase, to: object) -> list[Effect]:
+    def _handle_reset_log_base(self, message: m.ResetLogBaseRequest, to: object) -> list[Effect]:
         if message.epoch < self.promised_epoch:
-            return [SendReply(to, self._stale_epoch_reply(message.number))]
+            return [SendReply(to, self._stale_epoch_reply(message.message_number))]
         changes = [
             *self._promise_epoch_if_higher(message.epoch),
-            *self.stored_log.reset_to_start_after_entry(message.base),
+            *self.stored_log.reset_to_start_after_entry(message.new_log_base),
         ]
-        position = message.base.position
-        return [*changes, SendReply(to, m.Rebased(self.database, message.number, message.epoch, position))]
+        position = message.new_log_base.position
+        return [
+            *changes,
+            SendReply(
+                to, m.ResetLogBaseReply(self.database_id, message.message_number, message.epoch, position)
+            ),
+        ]
 
-    def _handle_read_chunks(self, message: m.ReadChunks, to: object) -> Effect:
+    def _handle_read_chunks(self, message: m.ReadChunksRequest, to: object) -> Effect:
         after, index, chosen = (
-            message.after,
+            message.after_position,
             self.log_index,
-            self.stored_log.chunk_slice_after(message.after, message.limit),
+            self.stored_log.chunk_slice_after(message.after_position, message.max_bytes),
         )
         if chosen is not None:
             chunks, locations = index.chunks[chosen], index.chunk_journal_locations[chosen]
@@ -417,7 +437,7 @@ class FollowerLog:
             )
         if self.stored_log.unindexed_range_after(after):
             return ScanJournalForChunks(
-                to, after, message.limit, index.last_entry_position, self.commit_position
+                to, after, message.max_bytes, index.last_entry_position, self.commit_position
             )
         return SendReply(to, self.position_not_found_reply(after))
 
@@ -425,7 +445,7 @@ class FollowerLog:
         """Return the reply to a read whose start position is not in the log. It says where the log starts and ends."""
         start = self.stored_log.log_start_with_metadata if self.base_position.sequence else None
         return m.PositionNotFound(
-            self.database, after, self.base_position, self.log_index.last_entry_position, start
+            self.database_id, after, self.base_position, self.log_index.last_entry_position, start
         )
 
 
@@ -443,7 +463,7 @@ class Lease(msgspec.Struct, frozen=True):
 class PendingEpochPromiseRequest(msgspec.Struct, frozen=True):
     """An unanswered request to promise an epoch (a Paxos prepare). `reply_to` says where to send the reply."""
 
-    message: m.Promise
+    message: m.EpochPromiseRequest
     reply_to: object
 
 
@@ -483,11 +503,13 @@ class EpochPromiseAndLease:
         Primaries are identified by the data directory that they have locked. The request replaces an earlier
         queued one with the same directory.
         """
-        directory = request.message.directory
-        if now >= self._lease.expires_at or directory == self._lease.leader_data_directory_id:
+        leader_directory_id = request.message.leader_directory_id
+        if now >= self._lease.expires_at or leader_directory_id == self._lease.leader_data_directory_id:
             return False
         self.requests_awaiting_lease_expiry = [
-            one for one in self.requests_awaiting_lease_expiry if one.message.directory != directory
+            one
+            for one in self.requests_awaiting_lease_expiry
+            if one.message.leader_directory_id != leader_directory_id
         ]
         self.requests_awaiting_lease_expiry.append(request)
         return True

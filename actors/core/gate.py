@@ -99,12 +99,12 @@ class SendQueryResponse(msgspec.Struct, frozen=True):
     """An effect: send a client its query's response, which waited for a commit or for the leader lease.
 
     Attributes:
-        token: Identifies the client's request.
+        request_token: Identifies the client's request.
         bookmark: The newest log entry that the query may have seen.
         error: If set, it is sent instead of the response.
     """
 
-    token: object
+    request_token: object
     bookmark: Bookmark
     error: Error | None
 
@@ -134,8 +134,8 @@ class QueryGate:
     committed but wait for the lease. The quorum check is cached until `_next_quorum_check_at`.
     """
 
-    def __init__(self, name: str, leader: Leader, history: LogHistory) -> None:
-        self.name = name
+    def __init__(self, database_name: str, leader: Leader, history: LogHistory) -> None:
+        self.database_name = database_name
         self._leader, self._log_history = leader, history
         # The read queue and the write queue hold WAITING_QUERIES each.
         self._max_admitted_queries = 2 * limits.WAITING_QUERIES
@@ -180,7 +180,7 @@ class QueryGate:
         limit = self._responses_awaiting_commit.max_waiters if in_transaction else self._max_admitted_queries
         if self._admitted_query_count >= limit:
             raise Overloaded(
-                f"database {self.name!r} has reached its limit of {limit:,} queries in flight",
+                f"database {self.database_name!r} has reached its limit of {limit:,} queries in flight",
                 limit,
             )
         if bookmark is not None:
@@ -305,13 +305,14 @@ class QueryGate:
     def _outcome_unknown_error(self) -> OutcomeUnknown:
         if self._is_stopped:
             return OutcomeUnknown(
-                self.name,
+                self.database_name,
                 "the database's primary stopped or was replaced before a quorum confirmed the write",
             )
         low = ", ".join(self._leader.voters.followers_low_on_space)
         full = f" (no disk space left on {low})" if low else ""
         return OutcomeUnknown(
-            self.name, f"too few of the database's durability followers confirmed the write in time{full}"
+            self.database_name,
+            f"too few of the database's durability followers confirmed the write in time{full}",
         )
 
     def _unavailable_error(self) -> Unavailable | StorageFull:
@@ -324,15 +325,15 @@ class QueryGate:
         )
 
     def _not_primary_error(self) -> NotPrimary:
-        return NotPrimary(self.name, self._leader.epoch)
+        return NotPrimary(self.database_name, self._leader.epoch)
 
     def _no_quorum_error(self) -> NoQuorum:
         return NoQuorum(
-            self.name, self._responsive_follower_count, majority(len(self._leader.members.current))
+            self.database_name, self._responsive_follower_count, majority(len(self._leader.members.current))
         )
 
     def _storage_full_error(self) -> StorageFull:
         names = ", ".join(self._leader.voters.followers_low_on_space)
         return StorageFull(
-            f"the durability followers of database {self.name!r}", f"no disk space left on {names}"
+            f"the durability followers of database {self.database_name!r}", f"no disk space left on {names}"
         )

@@ -58,7 +58,7 @@ class LogHistory:
         if bookmark.history != self.last_entry_position.history:
             raise BookmarkError(str(bookmark), "belongs to another database")
 
-    def reaches_position(self, bookmark: Bookmark) -> bool:
+    def ends_at_or_after(self, bookmark: Bookmark) -> bool:
         """Return whether the log's last entry is at or after this bookmark, comparing by epoch and then by sequence."""
         return (bookmark.epoch, bookmark.sequence) <= (
             self.last_entry_position.epoch,
@@ -68,7 +68,7 @@ class LogHistory:
     def check_bookmark(self, bookmark: Bookmark) -> None:
         """Raise `BookmarkError` if the bookmark is known not to be in this log."""
         self.check_same_database(bookmark)
-        if not self.reaches_position(bookmark) or not self._bookmark_matches_log_entry(bookmark):
+        if not self.ends_at_or_after(bookmark) or not self._bookmark_matches_log_entry(bookmark):
             lost = "refers to a state that was lost when this database was rebuilt from cold storage"
             raise BookmarkError(
                 str(bookmark),
@@ -83,7 +83,7 @@ class LogHistory:
         Recent entries are compared by digest. Older digests are not kept, so an older entry matches if the log
         has the same epoch at its sequence number.
         """
-        return self.reaches_position(bookmark) and self._bookmark_matches_log_entry(bookmark)
+        return self.ends_at_or_after(bookmark) and self._bookmark_matches_log_entry(bookmark)
 
     def has_digest_for(self, bookmark: Bookmark) -> bool:
         """Return whether this log entry's digest is still in memory, so that its bookmark can be checked exactly."""
@@ -96,7 +96,7 @@ class LogHistory:
         `raylite recover`.
         """
         return (
-            self.reaches_position(committed)
+            self.ends_at_or_after(committed)
             and not self._bookmark_matches_log_entry(committed)
             and not self._was_entry_lost_in_cold_recovery(committed)
         )

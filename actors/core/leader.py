@@ -2,7 +2,7 @@
 
 Followers are voters and replicas are learners: both get the same messages, but only followers count towards a quorum.
 The leader holds only the metadata of chunks. Its effects name chunks by ordinal or carry fetched bytes, and the caller
-turns them into `Append` messages.
+turns them into `AppendRequest` messages.
 
 Membership changes use joint consensus, one change at a time. A first log entry makes both the old and the new member
 set count, and a second one only the new set. A membership takes effect when its entry is written, and the next step
@@ -20,14 +20,14 @@ from raylite.actors.core.catch_up import (
     FetchChunksFromFollower,
     ForwardChunksToLaggingPeer,
     PeerCatchUp,
-    SendRebase,
+    SendResetLogBase,
 )
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.progress import PeerProgress, PeerState, follower_peer_id
+from raylite.actors.core.progress import PeerProgress, PeerReplicationState, follower_peer_id
 from raylite.actors.core.quorum import CommitIndex, Voters
 from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, AppendSender, ReplicationFlowLimits, SendAppend
-from raylite.actors.core.takeover import AdoptedLog
-from raylite.actors.core.window import ChunkWindow
+from raylite.actors.core.takeover import LogChosenAtTakeover
+from raylite.actors.core.window import RecentLogChunkWindow
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
@@ -150,13 +150,13 @@ class MembershipChange:
         return [ProposeMembers(members)]
 
 
-class Committed(msgspec.Struct, frozen=True):
+class CommitPositionAdvanced(msgspec.Struct, frozen=True):
     """An effect that reports that a quorum has committed the log up to and including `position`."""
 
     position: Bookmark
 
 
-class Fenced(msgspec.Struct, frozen=True):
+class FencedByHigherEpoch(msgspec.Struct, frozen=True):
     """An effect that tells this leader to stop, because a follower has promised the higher `epoch`."""
 
     epoch: int
@@ -172,9 +172,9 @@ Effect = (
     SendAppend
     | ForwardChunksToLaggingPeer
     | FetchChunksFromFollower
-    | SendRebase
-    | Committed
-    | Fenced
+    | SendResetLogBase
+    | CommitPositionAdvanced
+    | FencedByHigherEpoch
     | NotifyReplicaOfDivergence
     | ProposeMembers
 )
@@ -194,23 +194,23 @@ class Leader:
 
     def __init__(
         self,
-        database: str,
-        adopted: AdoptedLog,
+        database_id: str,
+        adopted: LogChosenAtTakeover,
         now: float,
         bounds: ReplicationFlowLimits = DEFAULT_FLOW_LIMITS,
     ) -> None:
-        self.database, self.epoch = database, adopted.epoch
+        self.database_id, self.epoch = database_id, adopted.epoch
         self.monotonic_to_unix_offset_us, self._has_refined_wall_clock_offset = (
             adopted.clock_offset_us,
             False,
         )
         self.is_fenced = self.has_follower_low_on_space = False
-        self.chunk_window = ChunkWindow(adopted.tail)
+        self.chunk_window = RecentLogChunkWindow(adopted.tail)
         self.peers: dict[str, PeerProgress] = {}
         self.voters = self._make_voters(adopted.members, now)
         # The adopted log may exist only on its source, and end with the entry that removes that follower.
-        self.voters.add_followers((adopted.source,), now)
-        self.commit_index = CommitIndex(self.chunk_window, self.voters, adopted.committed, now)
+        self.voters.add_followers((adopted.source_follower,), now)
+        self.commit_index = CommitIndex(self.chunk_window, self.voters, adopted.commit_position, now)
         self._membership_change = self._make_membership_change()
         self._flow_limits = bounds
         self._append_sender = self._make_append_sender()
@@ -275,7 +275,7 @@ class Leader:
     @property
     def followers_with_matching_log(self) -> list[Member]:
         """The followers that have acknowledged all of the log before the chunks that the leader has in memory."""
-        return self.voters.followers_that_acked_chunks(self.chunk_window.first_ordinal)
+        return self.voters.followers_that_acked_chunks(self.chunk_window.first_chunk_ordinal)
 
     def is_log_chosen_at_election_unavailable(self, now: float) -> bool:
         """Return whether no follower can supply the log that this leader chose to continue when it was elected.
@@ -288,10 +288,10 @@ class Leader:
         without = [
             peer.follower_member
             for peer in there
-            if peer.follower_member and peer.state is PeerState.CATCHING_UP
+            if peer.follower_member and peer.state is PeerReplicationState.CATCHING_UP
         ]
         has_log = any(
-            peer.acked_chunk_ordinal >= self.chunk_window.first_ordinal and peer.is_responsive(now)
+            peer.acked_chunk_ordinal >= self.chunk_window.first_chunk_ordinal and peer.is_responsive(now)
             for peer in there
         )
         return not has_log and is_quorum(self.members, without)
@@ -318,7 +318,7 @@ class Leader:
             self.chunk_window.add(chunk)
             if chunk.new_members is not None and chunk.is_last_in_entry:
                 self._membership_change.on_entry_appended(
-                    chunk.new_members, self.chunk_window.end_ordinal, now
+                    chunk.new_members, self.chunk_window.end_chunk_ordinal, now
                 )
         return [
             ship
@@ -336,7 +336,7 @@ class Leader:
     def on_follower_connected(self, peer_id: str, now: float) -> list[Effect]:
         """Handle a new connection to a follower by probing where its log ends."""
         peer = self.peers.get(peer_id)
-        return [] if peer is None else [self._append_sender.send_probe(peer, now)]
+        return [] if peer is None else [self._append_sender.send_log_match_probe(peer, now)]
 
     def add_replica(self, replica: str, committed: Bookmark, now: float) -> Sequence[Effect]:
         """Start replicating to a newly connected replica that has the log up to `committed`."""
@@ -372,8 +372,8 @@ class Leader:
         peer = self.peers.get(peer_id)
         if peer is None:
             return []
-        if first < self.chunk_window.first_ordinal:
-            return [self._append_sender.send_probe(peer, now)]
+        if first < self.chunk_window.first_chunk_ordinal:
+            return [self._append_sender.send_log_match_probe(peer, now)]
         return self._peer_catch_up.start_fetching_chunks(
             peer, self.chunk_window.position_before_chunk(first), now
         )
@@ -385,7 +385,7 @@ class Leader:
         effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
-                effects.append(self._append_sender.send_probe(peer, now))
+                effects.append(self._append_sender.send_log_match_probe(peer, now))
             elif self._is_heartbeat_due(peer, now):
                 effects.append(self._append_sender.send_heartbeat(peer, now))
             elif peer.should_retry_catch_up_fetch() and peer.catch_up_fetch_start_position is not None:
@@ -421,11 +421,11 @@ class Leader:
         if peer is None or self.is_fenced:
             return []
         match reply:
-            case m.Appended() if reply.epoch == self.epoch and peer.conflicting_commit_position is None:
-                return self._on_appended(peer, reply, now)
+            case m.AppendReply() if reply.epoch == self.epoch and peer.conflicting_commit_position is None:
+                return self._on_append_reply(peer, reply, now)
             case m.LogMismatch() if reply.epoch == self.epoch:
                 return self._on_log_mismatch(peer, reply, now)
-            case m.Rebased() if reply.epoch == self.epoch:
+            case m.ResetLogBaseReply() if reply.epoch == self.epoch:
                 return self._peer_catch_up.on_log_rebased_reply(peer, reply, now)
             case m.DiskFull() if reply.epoch == self.epoch:
                 return self._on_disk_full(peer, reply, now)
@@ -434,7 +434,7 @@ class Leader:
                 return []
             case m.StaleEpoch() if reply.epoch > self.epoch:
                 self.is_fenced = True
-                return [Fenced(reply.epoch)]
+                return [FencedByHigherEpoch(reply.epoch)]
             case _:
                 return []
 
@@ -448,16 +448,16 @@ class Leader:
         peer = self.peers.get(peer_id)
         if (
             peer is None
-            or peer.state is not PeerState.CATCHING_UP
+            or peer.state is not PeerReplicationState.CATCHING_UP
             or peer.catch_up_fetch_start_position is None
         ):
             return []
         match reply:
-            case m.Chunks() if reply.after == peer.catch_up_fetch_start_position:
+            case m.ReadChunksReply() if reply.after_position == peer.catch_up_fetch_start_position:
                 return self._peer_catch_up.forward_chunks(peer, reply, chunks, now)
-            case m.PositionNotFound() if reply.after == peer.catch_up_fetch_start_position:
+            case m.PositionNotFound() if reply.after_position == peer.catch_up_fetch_start_position:
                 return self._on_position_not_found(peer, reply, now)
-            case m.Chunks() | m.PositionNotFound():  # the reply to an earlier fetch
+            case m.ReadChunksReply() | m.PositionNotFound():  # the reply to an earlier fetch
                 return []
             case _:
                 peer.record_failed_catch_up_fetch()
@@ -472,38 +472,45 @@ class Leader:
         compacted entry, and a lagging replica rebuilds its database file. The peer's log may end in the middle
         of that very entry.
         """
-        lags = reply.after.sequence <= reply.base.sequence and reply.after != reply.base
-        compacted = lags and self._peer_catch_up.is_in_leader_log(
-            reply.base, peer.chunk_window_start_at_last_fetch
+        lags = (
+            reply.after_position.sequence <= reply.log_base_position.sequence
+            and reply.after_position != reply.log_base_position
         )
-        if peer.follower_member is None and (compacted or self._is_outside_in_memory_log(reply.after)):
+        compacted = lags and self._peer_catch_up.is_in_leader_log(
+            reply.log_base_position, peer.chunk_window_start_at_last_fetch
+        )
+        if peer.follower_member is None and (
+            compacted or self._is_outside_in_memory_log(reply.after_position)
+        ):
             return self._drop_diverged_replica(peer)
-        if peer.follower_member is not None and compacted and reply.start is not None:
-            return self._peer_catch_up.send_new_log_base(peer, reply.start, now)
+        if peer.follower_member is not None and compacted and reply.log_base_metadata is not None:
+            return self._peer_catch_up.send_new_log_base(peer, reply.log_base_metadata, now)
         peer.record_failed_catch_up_fetch()
         return []
 
-    def _on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> Sequence[Effect]:
+    def _on_append_reply(self, peer: PeerProgress, reply: m.AppendReply, now: float) -> Sequence[Effect]:
         peer.record_ack(
-            reply.number,
+            reply.message_number,
             now,
             lease_granted=reply.lease_granted,
             has_space=reply.has_space,
             wall_us=reply.wall_clock_us,
         )
         self.has_follower_low_on_space = self.has_follower_low_on_space or not reply.has_space
-        ordinal = self.chunk_window.chunk_ordinal_after_position(reply.position)
+        ordinal = self.chunk_window.chunk_ordinal_after_position(reply.match_position)
         if ordinal is None:
-            peer.acked_position_while_lagging = reply.position
+            peer.acked_position_while_lagging = reply.match_position
             return self._peer_catch_up.on_append_acknowledged(peer, reply, now)
         peer.acked_chunk_ordinal = max(peer.acked_chunk_ordinal, ordinal)
-        if peer.state is not PeerState.STREAMING and peer.was_message_sent_since_probe(reply.number):
-            peer.start_streaming_from(ordinal, reply.position)
+        if peer.state is not PeerReplicationState.STREAMING and peer.was_message_sent_since_probe(
+            reply.message_number
+        ):
+            peer.start_streaming_from(ordinal, reply.match_position)
         effects: list[Effect] = []
         if peer.follower_member is not None and ordinal > self.commit_index.committed_chunk_ordinal:
             effects += self._advance_commit(now)
         effects += self._append_sender.send_pending_chunks(peer, now)
-        if not reply.bootstrapped and peer.follower_member in self.members.all_members:
+        if not reply.log_has_membership and peer.follower_member in self.members.all_members:
             effects += self._membership_change.propose_current_members()
         if self._membership_change.target_members:
             effects += self._membership_change.propose_if_caught_up()
@@ -513,33 +520,33 @@ class Leader:
         """Advance the commit index if a quorum allows it, and tell the replicas immediately."""
         if not self.commit_index.advance(now):
             return []
-        effects: list[Effect] = [Committed(self.commit_index.position)]
+        effects: list[Effect] = [CommitPositionAdvanced(self.commit_index.position)]
         if self.chunk_window.size_bytes > self._flow_limits.chunk_window_bytes:
-            self.chunk_window.shrink(
+            self.chunk_window.evict_to_byte_limit(
                 self._flow_limits.chunk_window_bytes, self.commit_index.committed_chunk_ordinal
             )
             effects += self._peer_catch_up.start_fetches_for_lagging_peers(now)
         for peer in self.peers.values():
-            if peer.follower_member is None and peer.state is PeerState.STREAMING:
+            if peer.follower_member is None and peer.state is PeerReplicationState.STREAMING:
                 effects += self._append_sender.send_chunks_or_heartbeat(peer, now)
         return [*effects, *self._membership_change.on_commit_advanced()]
 
     def _on_log_mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:
-        if not peer.was_message_sent_since_probe(reply.number):
+        if not peer.was_message_sent_since_probe(reply.message_number):
             return []
         peer.record_reply(now)
         peer.conflicting_commit_position = None
-        for position in (reply.tail, reply.committed):
+        for position in (reply.last_entry_position, reply.commit_position):
             ordinal = self.chunk_window.chunk_ordinal_after_position(position)
             if ordinal is not None:
                 peer.start_streaming_from(ordinal, position)
                 return self._append_sender.send_pending_chunks(peer, now)
         # Resume after chunks that were acknowledged late. Otherwise a large entry on a slow link would never complete.
         reached, peer.acked_position_while_lagging = (
-            peer.acked_position_while_lagging or reply.committed,
+            peer.acked_position_while_lagging or reply.commit_position,
             None,
         )
-        after = max(reply.committed, reached, key=lambda position: position.sequence)
+        after = max(reply.commit_position, reached, key=lambda position: position.sequence)
         return self._peer_catch_up.start_fetching_chunks(peer, after, now)
 
     def _on_disk_full(self, peer: PeerProgress, reply: m.DiskFull, now: float) -> Sequence[Effect]:
@@ -547,13 +554,15 @@ class Leader:
         peer.record_disk_full(now)
         self.has_follower_low_on_space = True
         if (
-            peer.state is PeerState.CATCHING_UP
+            peer.state is PeerReplicationState.CATCHING_UP
             and peer.catch_up_fetch_start_position is not None
-            and peer.was_message_sent_since_probe(reply.number)
+            and peer.was_message_sent_since_probe(reply.message_number)
         ):
             return self._peer_catch_up.start_fetching_chunks(peer, peer.catch_up_fetch_start_position, now)
-        if peer.state is PeerState.STREAMING and peer.was_message_sent_since_probe(reply.number):
-            return [self._append_sender.send_probe(peer, now)]
+        if peer.state is PeerReplicationState.STREAMING and peer.was_message_sent_since_probe(
+            reply.message_number
+        ):
+            return [self._append_sender.send_log_match_probe(peer, now)]
         return []
 
     def _is_outside_in_memory_log(self, position: Bookmark) -> bool:

@@ -82,25 +82,30 @@ class StoredLog:
         if self.unindexed_ranges:
             return self.unindexed_ranges[0].first_journal_segment
         return (
-            self.log_index.chunk_journal_locations[0].segment
+            self.log_index.chunk_journal_locations[0].segment_number
             if self.log_index.chunk_journal_locations
             else None
         )
 
-    def evict_index_before_segment(self, segment: int) -> None:
+    def evict_index_before_segment(self, segment_number: int) -> None:
         """Drop from the in-memory index the committed chunks in journal segments before this one. They stay on disk."""
         index = self.log_index
-        if not index.chunk_journal_locations or index.chunk_journal_locations[0].segment >= segment:
+        if (
+            not index.chunk_journal_locations
+            or index.chunk_journal_locations[0].segment_number >= segment_number
+        ):
             return
-        count = bisect_left(index.chunk_journal_locations, segment, key=lambda location: location.segment)
+        count = bisect_left(
+            index.chunk_journal_locations, segment_number, key=lambda location: location.segment_number
+        )
         count = index.round_down_to_entry_end(count)
         while count and index.position_after_chunks(count).sequence > self.commit_position.sequence:
             count = index.round_down_to_entry_end(count - 1)
         start, end = index.log_start_with_earliest_members, index.log_base_after_compacting(count)
         if count and start and end:
             first, last = (
-                index.chunk_journal_locations[0].segment,
-                index.chunk_journal_locations[count - 1].segment,
+                index.chunk_journal_locations[0].segment_number,
+                index.chunk_journal_locations[count - 1].segment_number,
             )
             self.unindexed_ranges.append(UnindexedLogRange(start, end.position, first, last))
             index.compact(count, end)
@@ -236,30 +241,34 @@ class StoredLog:
                 return count
         return len(self.log_index.chunks)
 
-    def advance_commit(self, message: m.Append) -> list[JournalWriteEffect]:
+    def advance_commit(self, message: m.AppendRequest) -> list[JournalWriteEffect]:
         """Advance the commit position towards the leader's, but only as far as the two logs are known to match.
 
         The append that was just stored shows how far they match.
         """
-        committed = message.committed
-        if committed.sequence <= self.commit_position.sequence:
+        commit_position = message.commit_position
+        if commit_position.sequence <= self.commit_position.sequence:
             return []
-        if committed.sequence >= message.position.sequence:  # otherwise this append covers that whole entry
-            committed = self._commit_position_capped_to_append(message)
-            if committed.sequence <= self.commit_position.sequence:
+        if (
+            commit_position.sequence >= message.end_position.sequence
+        ):  # otherwise this append covers that whole entry
+            commit_position = self._commit_position_capped_to_append(message)
+            if commit_position.sequence <= self.commit_position.sequence:
                 return []
-        self.commit_position = committed
-        return [StoreCommitPosition(committed)]
+        self.commit_position = commit_position
+        return [StoreCommitPosition(commit_position)]
 
-    def _commit_position_capped_to_append(self, message: m.Append) -> Bookmark:
+    def _commit_position_capped_to_append(self, message: m.AppendRequest) -> Bookmark:
         """Return the leader's commit position, capped at the last entry that is complete at the append's end.
 
         Only up to there is this log known to match the leader's.
         """
         shared = self.log_index.position_after_chunks(
-            self.log_index.round_down_to_entry_end(self.log_index.count_chunks_through(message.position) or 0)
+            self.log_index.round_down_to_entry_end(
+                self.log_index.count_chunks_through(message.end_position) or 0
+            )
         )
-        return shared if shared.sequence < message.committed.sequence else message.committed
+        return shared if shared.sequence < message.commit_position.sequence else message.commit_position
 
     def chunk_slice_after(self, after: Bookmark, limit: int) -> slice | None:
         """Return the slice of indexed chunks that follows position `after`, or None if that position is not indexed.

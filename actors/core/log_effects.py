@@ -38,7 +38,7 @@ class StoreCommitPosition(msgspec.Struct, frozen=True):
     It needs no fsync, as an older position is still correct.
     """
 
-    committed: Bookmark
+    commit_position: Bookmark
 
 
 class StoreInitialMembers(msgspec.Struct, frozen=True):

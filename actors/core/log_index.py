@@ -25,7 +25,7 @@ def record_epoch_start(epochs: list[tuple[int, int]], position: Bookmark) -> Non
 class JournalRecordLocation(msgspec.Struct, frozen=True, gc=False):
     """The location of a record in the journal: its segment number, and its offset and size in bytes."""
 
-    segment: int
+    segment_number: int
     offset: int
     size_bytes: int
 

@@ -10,10 +10,10 @@ import math
 from typing import Final
 
 from raylite.actors.core.leader import Effect, Leader
-from raylite.actors.core.progress import PeerProgress, PeerState
+from raylite.actors.core.progress import PeerProgress, PeerReplicationState
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import ReplicationFlowLimits
-from raylite.actors.core.takeover import AdoptedLog
+from raylite.actors.core.takeover import LogChosenAtTakeover
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members
 
@@ -99,7 +99,7 @@ class OnDemandHeartbeatLeader(Leader):
     def __init__(
         self,
         database: str,
-        adopted: AdoptedLog,
+        adopted: LogChosenAtTakeover,
         now: float,
         bounds: ReplicationFlowLimits = HOSTED_PRIMARY_FLOW_LIMITS,
     ) -> None:
@@ -139,7 +139,7 @@ class OnDemandHeartbeatLeader(Leader):
         effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
-                effects.append(self._append_sender.send_probe(peer, now))
+                effects.append(self._append_sender.send_log_match_probe(peer, now))
             elif peer.follower_member is not None and peer.is_heartbeat_due(now):
                 effects.append(self._append_sender.send_heartbeat(peer, now))
         return effects
@@ -147,7 +147,7 @@ class OnDemandHeartbeatLeader(Leader):
     def start_follower_connect_timeouts(self, now: float) -> None:
         """Start to count each disconnected follower as silent, because the leader now has data to send to it."""
         for peer in self.peers.values():
-            if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeerProgress):
+            if peer.state is PeerReplicationState.DISCONNECTED and isinstance(peer, OnDemandPeerProgress):
                 peer.count_as_silent_since(now)
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
@@ -155,7 +155,8 @@ class OnDemandHeartbeatLeader(Leader):
         return [
             self._append_sender.send_heartbeat(peer, now)
             for peer in self.peers.values()
-            if peer.state is PeerState.STREAMING and peer.sent_commit_position != self.commit_position
+            if peer.state is PeerReplicationState.STREAMING
+            and peer.sent_commit_position != self.commit_position
         ]
 
     def peer_progress_by_follower_name(self, name: str) -> list[OnDemandPeerProgress]:
@@ -175,7 +176,9 @@ class OnDemandHeartbeatLeader(Leader):
         """Send due heartbeats and retries. If the leader is now idle, also shrink its in-memory window of chunks."""
         effects = super().tick(now)
         if self.chunk_window.size_bytes > IDLE_LEADER_CHUNK_CACHE_BYTES and not self.needs_tick(now):
-            self.chunk_window.shrink(IDLE_LEADER_CHUNK_CACHE_BYTES, self.commit_index.committed_chunk_ordinal)
+            self.chunk_window.evict_to_byte_limit(
+                IDLE_LEADER_CHUNK_CACHE_BYTES, self.commit_index.committed_chunk_ordinal
+            )
             effects += self._peer_catch_up.start_fetches_for_lagging_peers(now)
         return effects
 
@@ -189,7 +192,7 @@ class OnDemandHeartbeatLeader(Leader):
         if isinstance(peer, OnDemandPeerProgress) and peer.is_awaiting_reply:
             return True
         return peer.is_connected and (
-            peer.state is not PeerState.STREAMING
+            peer.state is not PeerReplicationState.STREAMING
             or peer.sent_commit_position != self.commit_position
             or peer.has_low_disk_space
         )

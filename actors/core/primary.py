@@ -51,7 +51,7 @@ class BeginEpoch(msgspec.Struct, frozen=True):
     Pass the entry to `PrimaryStateMachine.replicate`.
     """
 
-    adopted: take.AdoptedLog
+    adopted: take.LogChosenAtTakeover
 
 
 class ReplayLogIntoDatabase(msgspec.Struct, frozen=True):
@@ -69,7 +69,7 @@ Effect = lead.Effect | take.SendPromiseRequest | BeginEpoch | ReplayLogIntoDatab
 class PrimaryStateMachine:
     """The replication state machine of a database's primary, from its takeover (election) until it stops.
 
-    Its methods take events and return effects for the caller to execute. `query_gate`, which holds back
+    Its methods take events and return effects for the caller to execute. `query_response_gate`, which holds back
     responses until they are safe to send, is None until the takeover succeeds.
 
     With `on_demand` the primary sends no periodic heartbeats, and needs `tick` only while `needs_tick`.
@@ -78,7 +78,7 @@ class PrimaryStateMachine:
     def __init__(
         self,
         database: str,
-        name: str,
+        database_name: str,
         members: Members,
         directory: str,
         *,
@@ -88,16 +88,20 @@ class PrimaryStateMachine:
         on_demand: bool = False,
     ) -> None:
         self.omits_periodic_heartbeats = on_demand
-        self.database_id, self.name, self.directory_id = database, name, directory
+        self.database_id, self.database_name, self.primary_data_directory_id = (
+            database,
+            database_name,
+            directory,
+        )
         self.phase = PrimaryPhase.TAKING_OVER
-        self._flow_limits = bounds
-        self._lease_seconds = lease_seconds
+        self._flow_control_limits = bounds
+        self._leader_lease_seconds = lease_seconds
         self.takeover = self._make_takeover(members, jitter)
         self.leader: lead.Leader | None = None
         self.log_history: LogHistory | None = None
-        self.query_gate: QueryGate | None = None
+        self.query_response_gate: QueryGate | None = None
         self._connected_peer_ids: set[str] = set()
-        self._adopted_log_unavailable_since = math.inf
+        self._log_chosen_at_takeover_unavailable_since = math.inf
         self._deferred_membership_proposals: list[Effect] = []
 
     @property
@@ -134,7 +138,7 @@ class PrimaryStateMachine:
         if self.phase is not PrimaryPhase.OPEN or not isinstance(self.leader, OnDemandHeartbeatLeader):
             return True
         return (
-            self.query_gate is not None and self.query_gate.has_unreleased_responses
+            self.query_response_gate is not None and self.query_response_gate.has_unreleased_responses
         ) or self.leader.needs_tick(now)
 
     # Events of an on-demand primary. They have no effect on one that sends periodic heartbeats.
@@ -184,20 +188,20 @@ class PrimaryStateMachine:
 
     # Replication events
 
-    def become_leader(self, adopted: take.AdoptedLog, now: float) -> list[Effect]:
+    def become_leader(self, adopted: take.LogChosenAtTakeover, now: float) -> list[Effect]:
         """Become the leader after a quorum has promised the new epoch, and start to commit its first entry.
 
         `adopted` describes the follower's log that this primary continues.
         """
         self.phase = PrimaryPhase.COMMITTING
         self.leader = self._make_leader(adopted, now)
-        self.log_history = LogHistory(adopted.tail, adopted.epochs)
-        self.query_gate = self._make_query_gate(self.leader, self.log_history)
+        self.log_history = LogHistory(adopted.tail, adopted.epoch_start_sequences)
+        self.query_response_gate = self._make_query_gate(self.leader, self.log_history)
         probes: list[Effect] = []
         # A promise has already told where the follower's log ends, so a probe would only add a round trip.
         matching = {
             follower_peer_id(one)
-            for one, reported in self.takeover.promises.items()
+            for one, reported in self.takeover.epoch_promises_by_member.items()
             if reported.tail == adopted.tail
         }
         for peer in sorted(self._connected_peer_ids):
@@ -229,7 +233,7 @@ class PrimaryStateMachine:
             self.phase in (PrimaryPhase.REPLAYING, PrimaryPhase.OPEN) and committed.epoch <= self.epoch
         )
         if self.leader is None or not is_leading:
-            raise NotPrimary(self.name, self.epoch)
+            raise NotPrimary(self.database_name, self.epoch)
         return self._process_leader_effects(self.leader.add_replica(replica, committed, now), now)
 
     def on_reply(self, peer_id: str, reply: m.FollowerReply, now: float) -> list[Effect]:
@@ -237,8 +241,8 @@ class PrimaryStateMachine:
 
         The primary stops if the reply says that the database was deleted.
         """
-        if isinstance(reply, m.NoSuchLog) and reply.dropped:
-            return [lead.Fenced(self.epoch), *self._stop_and_fail_responses()]
+        if isinstance(reply, m.NoSuchLog) and reply.is_database_deleted:
+            return [lead.FencedByHigherEpoch(self.epoch), *self._stop_and_fail_responses()]
         if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader:
@@ -288,11 +292,11 @@ class PrimaryStateMachine:
 
         See `QueryGate.on_query_finished`.
         """
-        assert self.query_gate is not None, "a query runs only after the takeover"
-        released = self.query_gate.on_query_finished(waiting, now)
+        assert self.query_response_gate is not None, "a query runs only after the takeover"
+        released = self.query_response_gate.on_query_finished(waiting, now)
         return (
             [*released, *self.renew_lease_if_due(now)]
-            if self.query_gate.responses_awaiting_lease
+            if self.query_response_gate.responses_awaiting_lease
             else released
         )
 
@@ -332,10 +336,10 @@ class PrimaryStateMachine:
             return self.become_leader(adopted, now) if adopted else list(self.takeover.tick(now))
         return [
             *self._process_leader_effects(self.leader.tick(now), now),
-            *(self.query_gate.tick(now) if self.query_gate else ()),
+            *(self.query_response_gate.tick(now) if self.query_response_gate else ()),
         ]
 
-    def is_adopted_log_lost(self, now: float) -> bool:
+    def is_log_chosen_at_takeover_lost(self, now: float) -> bool:
         """Return whether the last entries of the log chosen at takeover were lost with the only follower that had them.
 
         This primary can then never serve queries. Those entries were not committed, so the next primary can adopt a
@@ -346,10 +350,12 @@ class PrimaryStateMachine:
             or self.leader is None
             or not self.leader.is_log_chosen_at_election_unavailable(now)
         ):
-            self._adopted_log_unavailable_since = math.inf
+            self._log_chosen_at_takeover_unavailable_since = math.inf
         else:
-            self._adopted_log_unavailable_since = min(self._adopted_log_unavailable_since, now)
-        return now - self._adopted_log_unavailable_since >= 2 * self._lease_seconds
+            self._log_chosen_at_takeover_unavailable_since = min(
+                self._log_chosen_at_takeover_unavailable_since, now
+            )
+        return now - self._log_chosen_at_takeover_unavailable_since >= 2 * self._leader_lease_seconds
 
     def stop(self) -> Sequence[Effect]:
         """Stop the primary, and fail the query responses that still wait for a commit or the lease."""
@@ -365,7 +371,7 @@ class PrimaryStateMachine:
         That is the case if this primary's log lacks the entry, and no newer primary can have written it.
         Entries that an operator gave up with `raylite recover` do not count.
         """
-        peer, commit_position = leader.peers.get(peer_id), reply.committed
+        peer, commit_position = leader.peers.get(peer_id), reply.commit_position
         if (
             peer is None
             or peer.follower_member is None
@@ -379,22 +385,26 @@ class PrimaryStateMachine:
             or leader.holds_lease(now)
             or commit_position == peer.conflicting_commit_position
         )
-        is_lacking = not self.log_history.reaches_position(
+        is_lacking = not self.log_history.ends_at_or_after(
             commit_position
         ) or self.log_history.conflicts_with_committed_entry(commit_position)
         return commit_position if is_newest and is_lacking else None
 
-    def _make_takeover(self, members: Members, jitter: float) -> take.Takeover:
-        return take.Takeover(
-            self.database_id, members, self.directory_id, jitter=jitter, lease_seconds=self._lease_seconds
+    def _make_takeover(self, members: Members, jitter: float) -> take.PrimaryTakeover:
+        return take.PrimaryTakeover(
+            self.database_id,
+            members,
+            self.primary_data_directory_id,
+            jitter=jitter,
+            lease_seconds=self._leader_lease_seconds,
         )
 
-    def _make_leader(self, adopted: take.AdoptedLog, now: float) -> lead.Leader:
+    def _make_leader(self, adopted: take.LogChosenAtTakeover, now: float) -> lead.Leader:
         kind = OnDemandHeartbeatLeader if self.omits_periodic_heartbeats else lead.Leader
-        return kind(self.database_id, adopted, now, self._flow_limits)
+        return kind(self.database_id, adopted, now, self._flow_control_limits)
 
     def _make_query_gate(self, leader: lead.Leader, history: LogHistory) -> QueryGate:
-        return QueryGate(self.name, leader, history)
+        return QueryGate(self.database_name, leader, history)
 
     def _process_leader_effects(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
         """Advance this primary's phase according to the leader's effects, and return the effects for the caller.
@@ -407,19 +417,19 @@ class PrimaryStateMachine:
                 self._deferred_membership_proposals.append(effect)
                 continue
             carried.append(effect)
-            if isinstance(effect, lead.Fenced):
+            if isinstance(effect, lead.FencedByHigherEpoch):
                 carried += self._stop_and_fail_responses()
-            elif isinstance(effect, lead.Committed) and self.phase is PrimaryPhase.COMMITTING:
+            elif isinstance(effect, lead.CommitPositionAdvanced) and self.phase is PrimaryPhase.COMMITTING:
                 self.phase = PrimaryPhase.REPLAYING
                 carried.append(ReplayLogIntoDatabase(effect.position))
-            elif isinstance(effect, lead.Committed) and self.query_gate:
-                carried += self.query_gate.on_committed(effect.position, now)
-        if self.query_gate and self.query_gate.responses_awaiting_lease:
-            carried += self.query_gate.release_reads_if_lease_valid(now)
-            if self.query_gate.responses_awaiting_lease:
+            elif isinstance(effect, lead.CommitPositionAdvanced) and self.query_response_gate:
+                carried += self.query_response_gate.on_committed(effect.position, now)
+        if self.query_response_gate and self.query_response_gate.responses_awaiting_lease:
+            carried += self.query_response_gate.release_reads_if_lease_valid(now)
+            if self.query_response_gate.responses_awaiting_lease:
                 carried += self.renew_lease_if_due(now)
         return carried
 
     def _stop_and_fail_responses(self) -> Sequence[Effect]:
         self.phase = PrimaryPhase.OVER
-        return self.query_gate.stop_and_fail_responses() if self.query_gate else []
+        return self.query_response_gate.stop_and_fail_responses() if self.query_response_gate else []

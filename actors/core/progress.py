@@ -7,7 +7,7 @@ from collections import deque
 
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import (
-    HEARTBEAT_SECONDS,
+    LEADER_HEARTBEAT_INTERVAL_SECONDS,
     MAX_FOLLOWER_CLOCK_SKEW_SECONDS,
     PEER_UNRESPONSIVE_SECONDS,
     RETRY_DELAY_SECONDS,
@@ -15,7 +15,7 @@ from raylite.policies.limits import (
 from raylite.policies.quorum import Member
 
 
-class PeerState(enum.Enum):
+class PeerReplicationState(enum.Enum):
     """The state of a leader's replication to one follower or replica.
 
     DISCONNECTED: There is no connection.
@@ -64,7 +64,7 @@ class PeerProgress:
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
         self.id, self.follower_member = peer_id, member
         self.position_before_next_chunk = position
-        self.state = PeerState.DISCONNECTED
+        self.state = PeerReplicationState.DISCONNECTED
         self.next_chunk_ordinal = 0
         self.acked_chunk_ordinal = -1
         self.clock_offset_us: int | None = None
@@ -86,7 +86,7 @@ class PeerProgress:
     @property
     def is_connected(self) -> bool:
         """Whether the leader has a connection to this peer."""
-        return self.state is not PeerState.DISCONNECTED
+        return self.state is not PeerReplicationState.DISCONNECTED
 
     def can_send_chunks(self, inflight_bytes: int) -> bool:
         """Return whether the peer is streaming, has disk space and has less than `inflight_bytes` unacknowledged.
@@ -94,7 +94,7 @@ class PeerProgress:
         The next chunk's size does not count, so even a chunk above that limit can be sent.
         """
         return (
-            self.state is PeerState.STREAMING
+            self.state is PeerReplicationState.STREAMING
             and self._inflight_bytes < inflight_bytes
             and not self.is_disk_full
         )
@@ -123,24 +123,26 @@ class PeerProgress:
     def is_reply_overdue(self, now: float) -> bool:
         """Return whether the leader has waited too long for a reply from this peer."""
         since = self._inflight_messages[0][2] if self._inflight_messages else now
-        if self.state in (PeerState.CATCHING_UP, PeerState.PROBING):
+        if self.state in (PeerReplicationState.CATCHING_UP, PeerReplicationState.PROBING):
             since = self._last_sent_at
         return self.is_connected and now - max(since, self.last_reply_at) > 4 * RETRY_DELAY_SECONDS
 
     def is_heartbeat_due(self, now: float) -> bool:
-        """Return whether the peer needs a heartbeat, because nothing was sent to it for `HEARTBEAT_SECONDS`.
+        """Return whether the peer needs a heartbeat, because nothing was sent to it for one heartbeat interval.
 
         Only a streaming peer gets heartbeats, or a lagging one whose full disk can take no log chunks.
         """
-        idle = self.state is PeerState.STREAMING or (
-            self.is_disk_full and self.state is PeerState.CATCHING_UP
+        idle = self.state is PeerReplicationState.STREAMING or (
+            self.is_disk_full and self.state is PeerReplicationState.CATCHING_UP
         )
-        return idle and now - self._last_sent_at >= HEARTBEAT_SECONDS
+        return idle and now - self._last_sent_at >= LEADER_HEARTBEAT_INTERVAL_SECONDS
 
     def should_retry_catch_up_fetch(self) -> bool:
         """Return whether to retry a failed read, from another follower, of the chunks that this lagging peer lacks."""
         return (
-            self.state is PeerState.CATCHING_UP and self._has_catch_up_fetch_failed and not self.is_disk_full
+            self.state is PeerReplicationState.CATCHING_UP
+            and self._has_catch_up_fetch_failed
+            and not self.is_disk_full
         )
 
     def disconnect(self) -> None:
@@ -149,21 +151,21 @@ class PeerProgress:
         `acked_position_while_lagging` is also cleared, because a restarted peer drops an incomplete entry.
         """
         self.acked_position_while_lagging = None
-        self._reset_to_state(PeerState.DISCONNECTED)
+        self._reset_to_state(PeerReplicationState.DISCONNECTED)
 
-    def start_probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
+    def enter_probing_state(self, end: int, position: Bookmark, number: int, now: float) -> None:
         """Enter the PROBING state, in which the leader waits to learn where the peer's log ends.
 
         Message `number` asks whether the peer holds the log up to `position`, which is at chunk ordinal `end`.
         """
-        self._reset_to_state(PeerState.PROBING)
+        self._reset_to_state(PeerReplicationState.PROBING)
         self.next_chunk_ordinal, self.position_before_next_chunk = end, position
         self.min_non_stale_message_number, self._last_sent_at = number, now
 
     def start_streaming_from(self, ordinal: int, position: Bookmark) -> None:
         """Start streaming chunks to the peer from chunk number `ordinal`. The peer holds the log up to `position`."""
         self.state, self.next_chunk_ordinal, self.position_before_next_chunk = (
-            PeerState.STREAMING,
+            PeerReplicationState.STREAMING,
             ordinal,
             position,
         )
@@ -171,12 +173,14 @@ class PeerProgress:
 
     def start_catch_up(self, after: Bookmark, now: float) -> None:
         """Enter the CATCHING_UP state, in which the chunks after position `after` are read from another follower."""
-        self._reset_to_state(PeerState.CATCHING_UP)
+        self._reset_to_state(PeerReplicationState.CATCHING_UP)
         self.catch_up_fetch_start_position, self._last_sent_at = after, now
 
     def stop_replicating_diverged_log(self, committed: Bookmark) -> None:
         """Stop sending entries to, and reading them from, a follower that committed an entry the leader lacks."""
-        self._reset_to_state(PeerState.PROBING if self.is_connected else PeerState.DISCONNECTED)
+        self._reset_to_state(
+            PeerReplicationState.PROBING if self.is_connected else PeerReplicationState.DISCONNECTED
+        )
         self.conflicting_commit_position, self.acked_chunk_ordinal = committed, -1
 
     def record_failed_catch_up_fetch(self) -> None:
@@ -227,7 +231,7 @@ class PeerProgress:
         """Record that the peer replied, with any kind of message, and so is alive."""
         self.last_reply_at, self.has_no_log = now, False
 
-    def _reset_to_state(self, state: PeerState) -> None:
+    def _reset_to_state(self, state: PeerReplicationState) -> None:
         self.state = state
         self._inflight_messages.clear()
         self._inflight_bytes = 0

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 from raylite.actors.core.messages import MIN_LEASE_SECONDS
 from raylite.actors.core.progress import PeerProgress, follower_peer_id
-from raylite.actors.core.window import ChunkWindow
+from raylite.actors.core.window import RecentLogChunkWindow
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members, highest_value_reached_by_quorum, is_quorum
@@ -20,7 +20,7 @@ class Voters:
     """
 
     def __init__(
-        self, members: Members, peers: dict[str, PeerProgress], window: ChunkWindow, now: float
+        self, members: Members, peers: dict[str, PeerProgress], window: RecentLogChunkWindow, now: float
     ) -> None:
         self.members = members
         self._peers, self._chunk_window = peers, window
@@ -138,7 +138,7 @@ class CommitIndex:
         quorum_ack_advanced_at: When `quorum_acked_chunk_ordinal` last advanced.
     """
 
-    def __init__(self, window: ChunkWindow, voters: Voters, position: Bookmark, now: float) -> None:
+    def __init__(self, window: RecentLogChunkWindow, voters: Voters, position: Bookmark, now: float) -> None:
         self._chunk_window, self._voters = window, voters
         self.position, self.committed_chunk_ordinal = position, 0
         self.quorum_ack_advanced_at = now
@@ -153,7 +153,7 @@ class CommitIndex:
         if ordinal <= former:
             return False
         self.quorum_acked_chunk_ordinal, self.quorum_ack_advanced_at = ordinal, now
-        while not (chunk := self._chunk_window.chunk_at(ordinal - 1)).is_last_in_entry:
+        while not (chunk := self._chunk_window.chunk_at_ordinal(ordinal - 1)).is_last_in_entry:
             ordinal -= 1
             if ordinal == former:  # an earlier call has handled every entry that ends by here
                 return False
@@ -168,4 +168,4 @@ class CommitIndex:
     @property
     def uncommitted_chunk_count(self) -> int:
         """The number of chunks that are not yet committed."""
-        return self._chunk_window.end_ordinal - self.committed_chunk_ordinal
+        return self._chunk_window.end_chunk_ordinal - self.committed_chunk_ordinal

@@ -17,14 +17,14 @@ from raylite.actors.core.history import LogHistory
 from raylite.policies.bookmark import Bookmark
 
 
-class WriteChunks(msgspec.Struct, frozen=True):
+class AppendChunksToWal(msgspec.Struct, frozen=True):
     """An effect: append these log chunks to the replica's WAL, without making them visible to readers."""
 
     chunks: Sequence[Chunk]
     encoded: Sequence[bytes]
 
 
-class TruncateChunks(msgspec.Struct, frozen=True):
+class TruncateWalChunks(msgspec.Struct, frozen=True):
     """An effect: remove the log chunks after `position` from the replica's WAL. No reader has seen them."""
 
     position: Bookmark
@@ -52,7 +52,7 @@ class ReplyToLeader(msgspec.Struct, frozen=True):
     message: m.FollowerReply
 
 
-Effect = WriteChunks | TruncateChunks | PublishToReaders | RebuildReplica | ReplyToLeader
+Effect = AppendChunksToWal | TruncateWalChunks | PublishToReaders | RebuildReplica | ReplyToLeader
 
 
 class ReplicaLog:
@@ -62,36 +62,38 @@ class ReplicaLog:
     same log, is committed. Entries are compared by digest.
 
     Attributes:
-        reader_visible_position: The newest entry that is visible to readers. It is committed, and only `roll_back`
-            lowers it.
-        unpublished_chunks: The consecutive chunks that are written after `reader_visible_position`.
+        reader_visible_position: The newest entry that is visible to readers. It is committed, and only
+            `reset_to_visible_position` lowers it.
+        chunks_hidden_from_readers: The consecutive chunks that are written after `reader_visible_position`.
     """
 
     parse_chunks = staticmethod(parse_chunks_metadata)
 
-    def __init__(self, database: str, published: Bookmark, epoch: int = 0) -> None:
-        self.database, self.reader_visible_position = database, published
+    def __init__(self, database_id: str, published: Bookmark, epoch: int = 0) -> None:
+        self.database_id, self.reader_visible_position = database_id, published
         self.epoch = max(epoch, published.epoch)
-        self.unpublished_chunks: list[Chunk] = []
+        self.chunks_hidden_from_readers: list[Chunk] = []
         self.log_history = LogHistory(published)
 
     @property
     def last_chunk_position(self) -> Bookmark:
         """The position of the last chunk written."""
         return (
-            self.unpublished_chunks[-1].position if self.unpublished_chunks else self.reader_visible_position
+            self.chunks_hidden_from_readers[-1].position
+            if self.chunks_hidden_from_readers
+            else self.reader_visible_position
         )
 
-    def receive(self, message: m.Append) -> list[Effect]:
+    def receive(self, message: m.AppendRequest) -> list[Effect]:
         """Handle an append and return its effects. A malformed append raises `Corrupt` and changes nothing."""
         if message.epoch < self.epoch:
-            return [ReplyToLeader(m.StaleEpoch(self.database, message.number, self.epoch))]
-        chunks = self.parse_chunks(message.previous, message.chunks)
-        check_chunks_end_at_position(chunks, message.position)
+            return [ReplyToLeader(m.StaleEpoch(self.database_id, message.message_number, self.epoch))]
+        chunks = self.parse_chunks(message.previous_position, message.chunks)
+        check_chunks_end_at_position(chunks, message.end_position)
         self.epoch = message.epoch
-        if message.epochs:
-            self.log_history.merge_epoch_table(message.epochs)
-        start = self._find_where_append_attaches(message.previous, chunks)
+        if message.epoch_table:
+            self.log_history.merge_epoch_table(message.epoch_table)
+        start = self._find_where_append_attaches(message.previous_position, chunks)
         if start is None:
             return [ReplyToLeader(self._log_mismatch_reply(message))]
         skip, kept = start
@@ -99,10 +101,12 @@ class ReplicaLog:
         effects += self._publish_committed_entries(message)
         return [
             *effects,
-            ReplyToLeader(m.Appended(self.database, message.number, message.epoch, message.position)),
+            ReplyToLeader(
+                m.AppendReply(self.database_id, message.message_number, message.epoch, message.end_position)
+            ),
         ]
 
-    def on_log_diverged(self, message: m.Diverged) -> list[Effect]:
+    def on_log_diverged(self, message: m.ReplicaLogDiverged) -> list[Effect]:
         """Handle a leader's report that its log lacks the newest entry that this replica's readers can see.
 
         Return an effect that rebuilds the replica, or none if the report is from an older epoch.
@@ -117,15 +121,15 @@ class ReplicaLog:
             )
         ]
 
-    def roll_back(self, published: Bookmark) -> None:
+    def reset_to_visible_position(self, published: Bookmark) -> None:
         """Reset the log to end at the position `published`, because the later chunks could not be written to disk."""
-        self.unpublished_chunks.clear()
+        self.chunks_hidden_from_readers.clear()
         self.reader_visible_position = published
 
-    def _log_mismatch_reply(self, message: m.Append) -> m.LogMismatch:
+    def _log_mismatch_reply(self, message: m.AppendRequest) -> m.LogMismatch:
         return m.LogMismatch(
-            self.database,
-            message.number,
+            self.database_id,
+            message.message_number,
             message.epoch,
             self.last_chunk_position,
             self.reader_visible_position,
@@ -141,7 +145,7 @@ class ReplicaLog:
         """
         if previous.digest == self.reader_visible_position.digest:
             return 0, 0
-        for count, chunk in enumerate(self.unpublished_chunks, 1):
+        for count, chunk in enumerate(self.chunks_hidden_from_readers, 1):
             if chunk.position.digest == previous.digest:
                 return 0, count
         for skip, chunk in enumerate(chunks, 1):
@@ -150,28 +154,28 @@ class ReplicaLog:
         return None
 
     def _append_chunks(self, kept: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Effect]:
-        same = common_prefix_length(self.unpublished_chunks[kept:], chunks)
+        same = common_prefix_length(self.chunks_hidden_from_readers[kept:], chunks)
         if same == len(chunks):
             return []
         effects = self._truncate_unpublished_chunks(kept + same)
-        self.unpublished_chunks += chunks[same:]
-        return [*effects, WriteChunks(chunks[same:], encoded[same:])]
+        self.chunks_hidden_from_readers += chunks[same:]
+        return [*effects, AppendChunksToWal(chunks[same:], encoded[same:])]
 
     def _truncate_unpublished_chunks(self, count: int) -> list[Effect]:
-        if count == len(self.unpublished_chunks):
+        if count == len(self.chunks_hidden_from_readers):
             return []
-        del self.unpublished_chunks[count:]
-        return [TruncateChunks(self.last_chunk_position)]
+        del self.chunks_hidden_from_readers[count:]
+        return [TruncateWalChunks(self.last_chunk_position)]
 
-    def _publish_committed_entries(self, message: m.Append) -> list[Effect]:
-        count = self._count_committed_chunks(message.committed)
+    def _publish_committed_entries(self, message: m.AppendRequest) -> list[Effect]:
+        count = self._count_committed_chunks(message.commit_position)
         if not count:
             return []
-        for chunk in self.unpublished_chunks[:count]:
+        for chunk in self.chunks_hidden_from_readers[:count]:
             if chunk.is_last_in_entry:
                 self.log_history.record_entry(chunk.position)
-        self.reader_visible_position = self.unpublished_chunks[count - 1].position
-        del self.unpublished_chunks[:count]
+        self.reader_visible_position = self.chunks_hidden_from_readers[count - 1].position
+        del self.chunks_hidden_from_readers[:count]
         return [PublishToReaders(self.reader_visible_position, message.commit_time_us)]
 
     def _count_committed_chunks(self, committed: Bookmark) -> int:
@@ -179,7 +183,7 @@ class ReplicaLog:
 
         Returns 0 if that entry is not among them.
         """
-        for count, chunk in enumerate(self.unpublished_chunks, 1):
+        for count, chunk in enumerate(self.chunks_hidden_from_readers, 1):
             if chunk.is_last_in_entry and chunk.position.digest == committed.digest:
                 return count
         return 0

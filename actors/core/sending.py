@@ -6,13 +6,13 @@ import msgspec
 
 from raylite.actors.core.progress import PeerProgress
 from raylite.actors.core.quorum import CommitIndex
-from raylite.actors.core.window import ChunkWindow
+from raylite.actors.core.window import RecentLogChunkWindow
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 
 
 class SendAppend(msgspec.Struct, frozen=True):
-    """An effect: send a follower or replica an `Append` with a range of the leader's log chunks.
+    """An effect: send a follower or replica an `AppendRequest` with a range of the leader's log chunks.
 
     The range is `first_chunk_ordinal` to `end_chunk_ordinal - 1`. An empty range makes it a heartbeat.
     """
@@ -52,8 +52,10 @@ class AppendSender:
     `last_message_number` is the latest message number, shared by all peers.
     """
 
-    def __init__(self, window: ChunkWindow, commit_index: CommitIndex, bounds: ReplicationFlowLimits) -> None:
-        self._chunk_window, self._commit_index, self._flow_limits = window, commit_index, bounds
+    def __init__(
+        self, window: RecentLogChunkWindow, commit_index: CommitIndex, bounds: ReplicationFlowLimits
+    ) -> None:
+        self._chunk_window, self._commit_index, self._flow_control_limits = window, commit_index, bounds
         self.last_message_number = 0
 
     def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
@@ -66,17 +68,19 @@ class AppendSender:
         ahead = (
             peer.follower_member is not None
             or self._commit_index.uncommitted_chunk_count
-            > self._flow_limits.max_chunks_withheld_from_replicas
+            > self._flow_control_limits.max_chunks_withheld_from_replicas
         )
-        limit = self._chunk_window.end_ordinal if ahead else self._commit_index.committed_chunk_ordinal
-        while peer.next_chunk_ordinal < limit and peer.can_send_chunks(self._flow_limits.max_inflight_bytes):
+        limit = self._chunk_window.end_chunk_ordinal if ahead else self._commit_index.committed_chunk_ordinal
+        while peer.next_chunk_ordinal < limit and peer.can_send_chunks(
+            self._flow_control_limits.max_inflight_bytes
+        ):
             first, previous = peer.next_chunk_ordinal, peer.position_before_next_chunk
-            end, last = first + 1, self._chunk_window.chunk_at(first)
+            end, last = first + 1, self._chunk_window.chunk_at_ordinal(first)
             size = last.size_bytes
             while (
                 end < limit
-                and size + (following := self._chunk_window.chunk_at(end)).size_bytes
-                <= self._flow_limits.max_append_bytes
+                and size + (following := self._chunk_window.chunk_at_ordinal(end)).size_bytes
+                <= self._flow_control_limits.max_append_bytes
             ):
                 end, size, last = end + 1, size + following.size_bytes, following
             self.last_message_number += 1
@@ -116,10 +120,10 @@ class AppendSender:
             commit_position,
         )
 
-    def send_probe(self, peer: PeerProgress, now: float) -> SendAppend:
+    def send_log_match_probe(self, peer: PeerProgress, now: float) -> SendAppend:
         """Return an empty append whose reply shows whether the peer holds the leader's whole log."""
-        end = self._chunk_window.end_ordinal
-        peer.start_probe(
+        end = self._chunk_window.end_chunk_ordinal
+        peer.enter_probing_state(
             end, self._chunk_window.position_before_chunk(end), self.last_message_number + 1, now
         )
         return self.send_heartbeat(peer, now)

@@ -20,16 +20,16 @@ class SendPromiseRequest(msgspec.Struct, frozen=True):
     """An effect: ask a follower to promise a new epoch, as in the prepare phase of Paxos."""
 
     member: Member
-    message: m.Promise
+    message: m.EpochPromiseRequest
 
 
-class AdoptedLog(msgspec.Struct, frozen=True):
+class LogChosenAtTakeover(msgspec.Struct, frozen=True):
     """The result of a takeover: a quorum has promised `epoch`, and the log continues after `tail`.
 
     Attributes:
-        committed: The highest commit position in the promises.
-        source: A follower that has the log up to `tail`.
-        epochs: The epoch table of the adopted log.
+        commit_position: The highest commit position in the promises.
+        source_follower: A follower that has the log up to `tail`.
+        epoch_start_sequences: The epoch table of the adopted log.
         tail_time_us: The timestamp of the entry at `tail`.
         clock_offset_us: The offset in microseconds from this process's monotonic clock to the median of the followers'
             wall clocks, or None if none was reported. The median keeps one wrong clock from dating the epoch's entries.
@@ -37,10 +37,10 @@ class AdoptedLog(msgspec.Struct, frozen=True):
 
     epoch: int
     tail: Bookmark
-    committed: Bookmark
-    source: Member
+    commit_position: Bookmark
+    source_follower: Member
     members: Members
-    epochs: tuple[tuple[int, int], ...]
+    epoch_start_sequences: tuple[tuple[int, int], ...]
     tail_time_us: int
     clock_offset_us: int | None = None
 
@@ -57,12 +57,12 @@ class _AbsentMemberWaitStage(enum.Enum):
     FINISHED = enum.auto()
 
 
-class Takeover:
+class PrimaryTakeover:
     """Proposes ever higher epochs until a quorum has promised the same one, and then adopts the newest log.
 
-    All of `promises` are for `epoch`. A log that ends before an entry that some follower knows to be committed is not
-    adopted, because the next promise may bring a better one. A rejection reports a higher epoch, and the next attempt
-    exceeds it.
+    All of `epoch_promises_by_member` are for `epoch`. A log that ends before an entry that some follower knows to be
+    committed is not adopted, because the next promise may bring a better one. A rejection reports a higher epoch, and
+    the next attempt exceeds it.
 
     A restarted follower may have been restored from a disk snapshot, and then lacks entries that it acknowledged. If
     such followers and the absent members could have formed a quorum, the takeover waits for the absent members. When
@@ -70,7 +70,7 @@ class Takeover:
     epoch.
 
     Attributes:
-        awaited_members: The absent members that the takeover waits for. Empty if the promises suffice.
+        awaited_absent_members: The absent members that the takeover waits for. Empty if the promises suffice.
         is_min_log_position_pending: Set by a caller that will call `set_min_adoptable_position` once members are
             awaited.
         followers_with_diverged_log: The followers that have committed a different history from the best log.
@@ -78,7 +78,7 @@ class Takeover:
 
     def __init__(
         self,
-        database: str,
+        database_id: str,
         members: Members,
         directory: str,
         *,
@@ -92,11 +92,11 @@ class Takeover:
 
         The first rejection only reveals which epochs have been used, so the second attempt has no delay.
         """
-        self.database, self.members, self.directory_id = database, members, directory
+        self.database_id, self.members, self.primary_data_directory_id = database_id, members, directory
         self.epoch = 0
-        self.promises: dict[Member, m.Promised] = {}
+        self.epoch_promises_by_member: dict[Member, m.EpochPromiseReply] = {}
         self._follower_clock_offsets_us: dict[Member, int] = {}
-        self.adopted_log: AdoptedLog | None = None
+        self.chosen_follower_log: LogChosenAtTakeover | None = None
         self._highest_seen_epoch = 0
         self._last_message_number = 0
         self._retry_jitter_fraction = jitter
@@ -105,7 +105,7 @@ class Takeover:
         self._has_never_been_rejected = True
         self._next_attempt_at = 0.0
         self._next_promise_request_at = 0.0
-        self.awaited_members: tuple[Member, ...] = ()
+        self.awaited_absent_members: tuple[Member, ...] = ()
         self.followers_with_diverged_log: tuple[Member, ...] = ()
         self.is_min_log_position_pending = False
         self.min_adoptable_log_position: Bookmark | None = None
@@ -123,13 +123,13 @@ class Takeover:
         """
         if (
             self._absent_member_wait_stage is _AbsentMemberWaitStage.WAITING_FOR_MEMBERS
-            or not self.awaited_members
+            or not self.awaited_absent_members
             or self.min_adoptable_log_position is None
         ):
             return False
         return all(
             _position_sort_key(one.tail) < _position_sort_key(self.min_adoptable_log_position)
-            for one in self.promises.values()
+            for one in self.epoch_promises_by_member.values()
         )
 
     def propose_only_above_epoch(self, epoch: int) -> None:
@@ -143,16 +143,20 @@ class Takeover:
         """
         self.min_adoptable_log_position, self.is_min_log_position_pending = committed, False
 
-    def adopt_log_if_member_wait_over(self, now: float) -> AdoptedLog | None:
+    def adopt_log_if_member_wait_over(self, now: float) -> LogChosenAtTakeover | None:
         """Choose and return the newest follower log to continue, if the wait for members that have not replied is over.
 
         Call this before each `tick`.
         """
-        return self._try_adopt_log(now) if self.awaited_members and self.adopted_log is None else None
+        return (
+            self._try_adopt_log(now)
+            if self.awaited_absent_members and self.chosen_follower_log is None
+            else None
+        )
 
     def tick(self, now: float) -> list[SendPromiseRequest]:
         """Resend the unanswered promise requests, or retry with a higher epoch after a rejection."""
-        if self.adopted_log is not None:
+        if self.chosen_follower_log is not None:
             return []
         if self.epoch <= self._highest_seen_epoch and now >= self._next_attempt_at:
             self._propose_next_epoch(now)
@@ -160,9 +164,9 @@ class Takeover:
             return []
         self._next_promise_request_at = now + self._promise_resend_seconds
         return [
-            self._request_promise(member)
+            self._build_epoch_promise_request(member)
             for member in self.members.all_members
-            if member not in self.promises
+            if member not in self.epoch_promises_by_member
         ]
 
     def update_members(self, members: Members) -> None:
@@ -170,27 +174,31 @@ class Takeover:
 
         The quorum is still counted among the members that the newest follower log names.
         """
-        if self.adopted_log is None and members != self.members:
+        if self.chosen_follower_log is None and members != self.members:
             self.members = members
             self._next_promise_request_at = 0.0
 
     def on_member_connected(self, member: Member) -> list[SendPromiseRequest]:
         """Resend the promise request to a member that has just connected, as an old connection may have lost it."""
-        if self.adopted_log or self.epoch <= self._highest_seen_epoch or member in self.promises:
+        if (
+            self.chosen_follower_log
+            or self.epoch <= self._highest_seen_epoch
+            or member in self.epoch_promises_by_member
+        ):
             return []
-        return [self._request_promise(member)]
+        return [self._build_epoch_promise_request(member)]
 
-    def on_reply(self, member: Member, reply: m.FollowerReply, now: float) -> AdoptedLog | None:
+    def on_reply(self, member: Member, reply: m.FollowerReply, now: float) -> LogChosenAtTakeover | None:
         """Handle a follower's reply to a promise request. If it completes the takeover, return the log to continue."""
-        if self.adopted_log is not None:
+        if self.chosen_follower_log is not None:
             return None
-        if isinstance(reply, m.Promised):
+        if isinstance(reply, m.EpochPromiseReply):
             self._members_promised_in_any_attempt.add(member)
         match reply:
             case m.StaleEpoch():
                 self._on_promise_rejected(reply.epoch, now)
-            case m.Promised() if reply.epoch == self.epoch:
-                self.promises[member] = reply
+            case m.EpochPromiseReply() if reply.epoch == self.epoch:
+                self.epoch_promises_by_member[member] = reply
                 if reply.wall_clock_us:
                     self._follower_clock_offsets_us[member] = reply.wall_clock_us - int(now * 1e6)
                 if reply.seconds_since_log_recovery is not None:
@@ -207,14 +215,18 @@ class Takeover:
 
     def _propose_next_epoch(self, now: float) -> None:
         self.epoch = self._highest_seen_epoch + 1
-        self.promises, self._follower_clock_offsets_us = {}, {}
-        self.awaited_members, self._absent_member_wait_deadline = (), None
+        self.epoch_promises_by_member, self._follower_clock_offsets_us = {}, {}
+        self.awaited_absent_members, self._absent_member_wait_deadline = (), None
         self._next_promise_request_at = now
 
-    def _request_promise(self, member: Member) -> SendPromiseRequest:
+    def _build_epoch_promise_request(self, member: Member) -> SendPromiseRequest:
         self._last_message_number += 1
-        message = m.Promise(
-            self.database, member.incarnation, self._last_message_number, self.epoch, self.directory_id
+        message = m.EpochPromiseRequest(
+            self.database_id,
+            member.incarnation,
+            self._last_message_number,
+            self.epoch,
+            self.primary_data_directory_id,
         )
         return SendPromiseRequest(member, message)
 
@@ -228,9 +240,9 @@ class Takeover:
             )
             self._has_never_been_rejected = False
 
-    def _try_adopt_log(self, now: float) -> AdoptedLog | None:
+    def _try_adopt_log(self, now: float) -> LogChosenAtTakeover | None:
         source, best = max(
-            self.promises.items(),
+            self.epoch_promises_by_member.items(),
             key=lambda item: (
                 len(self._followers_compatible_with_log(item[1])),
                 _position_sort_key(item[1].tail),
@@ -238,51 +250,65 @@ class Takeover:
         )
         supporters = self._followers_compatible_with_log(best)
         self.followers_with_diverged_log = tuple(
-            member for member in self.promises if member not in supporters
+            member for member in self.epoch_promises_by_member if member not in supporters
         )
         if best.members != self.members:
             newest = best.members
             if any(member not in self.members.all_members for member in newest.all_members):
                 self._next_promise_request_at = 0.0
             self.members = newest
-        committed = max((self.promises[member].committed for member in supporters), key=_position_sort_key)
-        has_committed_entries = best.tail.sequence >= committed.sequence
+        commit_position = max(
+            (self.epoch_promises_by_member[member].commit_position for member in supporters),
+            key=_position_sort_key,
+        )
+        has_committed_entries = best.tail.sequence >= commit_position.sequence
         if (
             self.epoch <= self._highest_seen_epoch
             or not has_committed_entries
             or not is_quorum(self.members, supporters)
         ):
             return None
-        self.awaited_members = self._find_awaited_members()
-        if self.awaited_members and not self._may_adopt_without_absent_members(now):
+        self.awaited_absent_members = self._find_awaited_members()
+        if self.awaited_absent_members and not self._may_adopt_without_absent_members(now):
             return None
         clocks = sorted(self._follower_clock_offsets_us.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
-        self.adopted_log = AdoptedLog(
-            self.epoch, best.tail, committed, source, self.members, best.epochs, best.tail_time_us, clock_us
+        self.chosen_follower_log = LogChosenAtTakeover(
+            self.epoch,
+            best.tail,
+            commit_position,
+            source,
+            self.members,
+            best.epoch_table,
+            best.tail_time_us,
+            clock_us,
         )
-        return self.adopted_log
+        return self.chosen_follower_log
 
-    def _followers_compatible_with_log(self, candidate: m.Promised) -> list[Member]:
+    def _followers_compatible_with_log(self, candidate: m.EpochPromiseReply) -> list[Member]:
         """Return the followers that could continue this log without dropping a committed entry that they hold.
 
         Normally that is all of them for the newest log. After data loss there are two committed histories, and epochs
         do not say which one is in use. Only one can have a quorum of supporters.
         """
-        history = LogHistory(candidate.tail, candidate.epochs)
+        history = LogHistory(candidate.tail, candidate.epoch_table)
         return [
             member
-            for member, one in self.promises.items()
+            for member, one in self.epoch_promises_by_member.items()
             if one is candidate
-            or history.contains(one.committed)
-            or one.committed.sequence > one.tail.sequence
+            or history.contains(one.commit_position)
+            or one.commit_position.sequence > one.tail.sequence
         ]
 
     def _find_awaited_members(self) -> tuple[Member, ...]:
-        verified = [member for member, one in self.promises.items() if one.seconds_since_log_recovery is None]
+        verified = [
+            member
+            for member, one in self.epoch_promises_by_member.items()
+            if one.seconds_since_log_recovery is None
+        ]
         if not has_quorum_without(self.members, verified):
             return ()
-        answered = {*self.promises, *self._members_without_log}
+        answered = {*self.epoch_promises_by_member, *self._members_without_log}
         return tuple(member for member in self.members.all_members if member not in answered)
 
     def _may_adopt_without_absent_members(self, now: float) -> bool:
@@ -318,7 +344,7 @@ class Takeover:
                 # A member that promised in an earlier attempt is only slower, and may hold the longest log.
                 is_over = (
                     now >= self._absent_member_wait_deadline
-                    or self._members_promised_in_any_attempt.isdisjoint(self.awaited_members)
+                    or self._members_promised_in_any_attempt.isdisjoint(self.awaited_absent_members)
                 )
                 return is_over and not self.is_blocked_on_absent_members
         return False

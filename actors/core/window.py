@@ -12,8 +12,10 @@ from raylite.actors.core.chunk import Chunk
 from raylite.policies.bookmark import Bookmark
 
 
-class ChunkWindow:
-    """The recent log chunks that a leader keeps in memory, numbered from `first_ordinal` to `end_ordinal - 1`.
+class RecentLogChunkWindow:
+    """The recent log chunks that a leader keeps in memory.
+
+    They are numbered from `first_chunk_ordinal` to `end_chunk_ordinal - 1`.
 
     Attributes:
         start_position: The position before the first chunk. It is always the end of an entry.
@@ -23,7 +25,7 @@ class ChunkWindow:
 
     def __init__(self, start: Bookmark) -> None:
         self.start_position = start
-        self.first_ordinal = self.end_ordinal = 0
+        self.first_chunk_ordinal = self.end_chunk_ordinal = 0
         self.size_bytes = self.total_added_bytes = 0
         self._chunks: deque[Chunk] = deque()
         self._ordinals_by_digest: dict[bytes, int] = {start.digest: 0}
@@ -31,24 +33,24 @@ class ChunkWindow:
     def add(self, chunk: Chunk) -> None:
         """Append a chunk to the window."""
         self._chunks.append(chunk)
-        self.end_ordinal += 1
-        self._ordinals_by_digest[chunk.position.digest] = self.end_ordinal
+        self.end_chunk_ordinal += 1
+        self._ordinals_by_digest[chunk.position.digest] = self.end_chunk_ordinal
         self.size_bytes += chunk.size_bytes
         self.total_added_bytes += chunk.size_bytes
 
-    def chunk_at(self, ordinal: int) -> Chunk:
+    def chunk_at_ordinal(self, ordinal: int) -> Chunk:
         """Return the chunk with this ordinal."""
-        return self._chunks[ordinal - self.first_ordinal]
+        return self._chunks[ordinal - self.first_chunk_ordinal]
 
     def chunks_in_range(self, first: int, end: int) -> Sequence[Chunk]:
         """Return the chunks with ordinals `first` to `end - 1`."""
-        return [self._chunks[ordinal - self.first_ordinal] for ordinal in range(first, end)]
+        return [self._chunks[ordinal - self.first_chunk_ordinal] for ordinal in range(first, end)]
 
     def position_before_chunk(self, ordinal: int) -> Bookmark:
         """Return the log position just before the chunk with this ordinal."""
         return (
-            self._chunks[ordinal - 1 - self.first_ordinal].position
-            if ordinal > self.first_ordinal
+            self._chunks[ordinal - 1 - self.first_chunk_ordinal].position
+            if ordinal > self.first_chunk_ordinal
             else self.start_position
         )
 
@@ -58,15 +60,15 @@ class ChunkWindow:
 
     def round_down_to_entry_end(self, ordinal: int) -> int:
         """Round a log chunk's number down to the end of a complete log entry, or to the start of this window."""
-        while ordinal > self.first_ordinal and not self.chunk_at(ordinal - 1).is_last_in_entry:
+        while ordinal > self.first_chunk_ordinal and not self.chunk_at_ordinal(ordinal - 1).is_last_in_entry:
             ordinal -= 1
         return ordinal
 
-    def shrink(self, limit: int, keep: int) -> None:
+    def evict_to_byte_limit(self, limit: int, keep: int) -> None:
         """Evict complete entries below ordinal `keep`, oldest first, until at most `limit` bytes are left."""
         while self.size_bytes > limit:
             count = next((i for i, chunk in enumerate(self._chunks, 1) if chunk.is_last_in_entry), None)
-            if count is None or self.first_ordinal + count > keep:
+            if count is None or self.first_chunk_ordinal + count > keep:
                 return
             self._evict_oldest_chunks(count)
 
@@ -75,5 +77,5 @@ class ChunkWindow:
             del self._ordinals_by_digest[self.start_position.digest]
             chunk = self._chunks.popleft()
             self.start_position = chunk.position
-            self.first_ordinal += 1
+            self.first_chunk_ordinal += 1
             self.size_bytes -= chunk.size_bytes

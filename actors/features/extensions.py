@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from raylite.actors.features.feed.recorder import ChangeRecorder
+from raylite.actors.features.feed.recorder import ChangeFeedRecorder
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.features.vectors.functions import VectorSqlFunctions
-from raylite.actors.sqlite.engine import ExtensionFactories
+from raylite.actors.sqlite.engine import EngineExtensionFactories
 
-WRITE_CONNECTION_EXTENSIONS: Final[ExtensionFactories] = (ChangeRecorder, VectorExtension)
+WRITE_CONNECTION_EXTENSIONS: Final[EngineExtensionFactories] = (ChangeFeedRecorder, VectorExtension)
 """The engine extensions of the write connection.
 
 The change feed comes first, so that it sees the schema after the vector indexes have adapted to it.
 """
 
-READ_CONNECTION_EXTENSIONS: Final[ExtensionFactories] = (VectorSqlFunctions,)
+READ_CONNECTION_EXTENSIONS: Final[EngineExtensionFactories] = (VectorSqlFunctions,)
 """The engine extensions of every connection that reads a user's database, or checks its integrity."""

@@ -20,7 +20,7 @@ import msgspec
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.storage.files import FileSystem, translate_disk_full
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.quorum import Members
 from raylite.policies.versions import check_stored_format_version
@@ -47,13 +47,13 @@ class ReplayStartRecord(enum.IntEnum):
     LOG_BASE_RECORD = 2
 
 
-class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
+class DatabaseCheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
     """One database's state in a journal checkpoint.
 
     Until the log has an initial membership, `members` is None and `base_position` is the start of an empty log.
     """
 
-    database: str
+    database_id: str
     incarnation: str
     promised_epoch: int
     base_position: Bookmark
@@ -80,7 +80,7 @@ class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
 class PersistentLogState(Protocol):
     """The part of a follower's state for one database that the journal stores."""
 
-    database: str
+    database_id: str
     incarnation: str
     stored_log: StoredLog
     is_discarded_as_corrupt: bool
@@ -92,7 +92,7 @@ class PersistentLogState(Protocol):
         ...
 
 
-def make_checkpoint_entry(state: PersistentLogState, first: int) -> CheckpointEntry:
+def make_checkpoint_entry(state: PersistentLogState, first: int) -> DatabaseCheckpointEntry:
     """Return the checkpoint entry for one database's log. `first` is the oldest journal segment that is kept.
 
     No chunk of the log may be in an older segment.
@@ -105,19 +105,19 @@ def make_checkpoint_entry(state: PersistentLogState, first: int) -> CheckpointEn
     start = stored.log_start_with_metadata
     position, members = stored.base_position, start.members if start else None
     epochs, time_us = (start.epoch_table, start.entry_unix_time_us) if start else ((), 0)
-    return CheckpointEntry(
-        state.database, state.incarnation, state.promised_epoch, position, members, epochs, time_us, awaited,
+    return DatabaseCheckpointEntry(
+        state.database_id, state.incarnation, state.promised_epoch, position, members, epochs, time_us, awaited,
         state.is_discarded_as_corrupt, state.is_database_deleted,
     )  # fmt: skip
 
 
-def make_deleted_database_entry(database: str) -> CheckpointEntry:
+def make_deleted_database_entry(database_id: str) -> DatabaseCheckpointEntry:
     """Return the checkpoint entry of a deleted database, which records only that it stays deleted."""
-    return CheckpointEntry(
-        database,
+    return DatabaseCheckpointEntry(
+        database_id,
         "",
         0,
-        initial_bookmark(database),
+        empty_log_bookmark(database_id),
         None,
         (),
         0,
@@ -127,21 +127,24 @@ def make_deleted_database_entry(database: str) -> CheckpointEntry:
     )
 
 
-class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of the checkpoint file. Journal segments below `first_segment` are deleted, or about to be."""
+class JournalCheckpoint(msgspec.Struct, frozen=True, array_like=True):
+    """The contents of the checkpoint file.
 
-    first_segment: int
-    database_entries: tuple[CheckpointEntry, ...]
+    Journal segments below `first_kept_segment_number` are deleted, or about to be.
+    """
+
+    first_kept_segment_number: int
+    database_entries: tuple[DatabaseCheckpointEntry, ...]
 
 
-class EncodedCheckpoint(msgspec.Struct, frozen=True, array_like=True):
-    """A `Checkpoint` whose entries are already encoded. Both are stored as the same bytes."""
+class EncodedJournalCheckpoint(msgspec.Struct, frozen=True, array_like=True):
+    """A `JournalCheckpoint` whose entries are already encoded. Both are stored as the same bytes."""
 
-    first_segment: int
+    first_kept_segment_number: int
     database_entries: list[msgspec.Raw]
 
 
-class CheckpointBuilder:
+class JournalCheckpointBuilder:
     """Builds journal checkpoints incrementally, encoding again only the entries of logs that have changed."""
 
     def __init__(self) -> None:
@@ -150,14 +153,14 @@ class CheckpointBuilder:
 
     def mark_log_changed(self, state: PersistentLogState) -> None:
         """Record that this log has changed, so that its entry is encoded again."""
-        self._changed_logs[state.database] = state
+        self._changed_logs[state.database_id] = state
 
-    def mark_database_deleted(self, database: str) -> None:
+    def mark_database_deleted(self, database_id: str) -> None:
         """Replace a database's entry with a tombstone."""
-        self._changed_logs.pop(database, None)
-        self._encode_entry(make_deleted_database_entry(database))
+        self._changed_logs.pop(database_id, None)
+        self._encode_entry(make_deleted_database_entry(database_id))
 
-    def build(self, first: int) -> EncodedCheckpoint:
+    def build(self, first: int) -> EncodedJournalCheckpoint:
         """Return a checkpoint that replaces the journal segments before number `first`, which must never decrease."""
         changed, self._changed_logs = self._changed_logs, {}
         for state in changed.values():
@@ -167,13 +170,15 @@ class CheckpointBuilder:
                 entry.replay_start_record is not ReplayStartRecord.OLDEST_REMAINING_RECORD
             ):  # the awaited record may be gone by the next checkpoint
                 self.mark_log_changed(state)
-        return EncodedCheckpoint(first, [*self._encoded_entries.values()])
+        return EncodedJournalCheckpoint(first, [*self._encoded_entries.values()])
 
-    def _encode_entry(self, entry: CheckpointEntry) -> None:
-        self._encoded_entries[entry.database] = msgspec.Raw(msgspec.msgpack.encode(entry))
+    def _encode_entry(self, entry: DatabaseCheckpointEntry) -> None:
+        self._encoded_entries[entry.database_id] = msgspec.Raw(msgspec.msgpack.encode(entry))
 
 
-def write(files: FileSystem, directory: Path, checkpoint: Checkpoint | EncodedCheckpoint) -> None:
+def write(
+    files: FileSystem, directory: Path, checkpoint: JournalCheckpoint | EncodedJournalCheckpoint
+) -> None:
     """Replace the checkpoint file durably and atomically. If `StorageFull` is raised, nothing has changed."""
     data = encode(checkpoint)
     with translate_disk_full(directory):
@@ -207,7 +212,7 @@ def preallocate_next_checkpoint(files: FileSystem, directory: Path) -> None:
         files.close(descriptor)
 
 
-def read(files: FileSystem, directory: Path) -> Checkpoint | None:
+def read(files: FileSystem, directory: Path) -> JournalCheckpoint | None:
     """Return the checkpoint, or None if it is missing or corrupt.
 
     Without a checkpoint, the follower behaves as if it had never joined the databases that only the checkpoint listed.
@@ -223,7 +228,7 @@ def read(files: FileSystem, directory: Path) -> Checkpoint | None:
         files.close(descriptor)
 
 
-def encode(checkpoint: Checkpoint | EncodedCheckpoint) -> bytes:
+def encode(checkpoint: JournalCheckpoint | EncodedJournalCheckpoint) -> bytes:
     """Return the contents of the checkpoint file, with its header."""
     payload = msgspec.msgpack.encode(checkpoint)
     return (
@@ -242,7 +247,7 @@ def _checksum(version: int, payload: bytes) -> int:
     return zlib.crc32(payload, version ^ 1)
 
 
-def decode(data: bytes) -> Checkpoint:
+def decode(data: bytes) -> JournalCheckpoint:
     """Decode a journal checkpoint file.
 
     Raises `Corrupt` if it is invalid, and `UnsupportedVersion` if its format version is unknown.
@@ -261,7 +266,7 @@ def decode(data: bytes) -> Checkpoint:
         )
     check_stored_format_version("a journal checkpoint", version, _CHECKPOINT_FORMAT_VERSION)
     try:
-        return msgspec.msgpack.decode(payload, type=Checkpoint)
+        return msgspec.msgpack.decode(payload, type=JournalCheckpoint)
     except (ValueError, RecursionError) as error:
         raise Corrupt(
             "the checkpoint file of a follower's journal", "payload", "the contents cannot be decoded"

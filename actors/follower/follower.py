@@ -116,21 +116,21 @@ class Follower(ActorService):
             raise self._journal_open_error or Unreachable(
                 self.name, "the follower has not opened its journal yet"
             )
-        if isinstance(payload, m.CheckLogs):
+        if isinstance(payload, m.FindMissingLogsRequest):
             return self._log_store.find_missing_logs(payload)
         if not isinstance(payload, m.FollowerRequest):
             raise Unreachable(self.name, f"a follower does not accept {type(payload).__name__} requests")
         match payload:
-            case m.Drop():
+            case m.DeleteDatabaseLogRequest():
                 return self._remove_database_files_then_reply(
-                    payload.database, self._log_store.receive(payload)
+                    payload.database_id, self._log_store.receive(payload)
                 )
-            case m.Compact() if boottime() >= self._next_cold_storage_check_at:
+            case m.CompactLogRequest() if boottime() >= self._next_cold_storage_check_at:
                 return self._compact_log(self._log_store, payload)
             case _:
                 return self._log_store.receive(payload)
 
-    async def _compact_log(self, logs: LogStore, payload: m.Compact) -> WireMessage | None:
+    async def _compact_log(self, logs: LogStore, payload: m.CompactLogRequest) -> WireMessage | None:
         """Drop a log's old entries, which the primary has archived in cold storage, and return the reply.
 
         Raise instead if this node cannot read cold storage.
@@ -144,7 +144,7 @@ class Follower(ActorService):
             raise Unreachable(self.name, reason) from None
         try:
             if boottime() >= self._next_cold_storage_check_at:
-                await self._check_cold_storage_readable(payload.database)
+                await self._check_cold_storage_readable(payload.database_id)
         finally:
             self._cold_storage_check_lock.release()
         if self.is_fenced:
@@ -169,13 +169,13 @@ class Follower(ActorService):
     ) -> WireMessage:
         """Delete a dropped database's files on this node, then reply. Reply `NoSuchLog` while they are in use."""
         answer = await _await_reply_if_deferred(reply)
-        if isinstance(answer, m.Dropped):
+        if isinstance(answer, m.DeleteDatabaseLogReply):
             try:
                 await threads.run_in_thread(
                     remove_database_directories, self.data_subdirectory(os.path.join("databases", database))
                 )
             except Unreachable:
-                return m.NoSuchLog(database, 0, dropped=True)
+                return m.NoSuchLog(database, 0, is_database_deleted=True)
             await threads.run_in_thread(remove_cached_restore_files, self.data_subdirectory("past"), database)
         return answer
 
@@ -194,7 +194,7 @@ class Follower(ActorService):
                 self._log_store = LogStore(
                     journal,
                     self.spawn,
-                    self.environment.crash,
+                    self.environment.crash_and_restart_actor,
                     self.write_batcher,
                     lease_seconds=self.settings.config.lease_seconds,
                 )
@@ -222,8 +222,10 @@ class Follower(ActorService):
             if kind := network_file_system_type(
                 self._journal_directory
             ):  # this node may have joined after the startup check
-                log.write_event(
-                    log.Event("problem", network_file_system_warning(str(self.data_subdirectory("")), kind))
+                log.write_log_event(
+                    log.LogEvent(
+                        "problem", network_file_system_warning(str(self.data_subdirectory("")), kind)
+                    )
                 )
             return journal
 
@@ -238,7 +240,7 @@ class Follower(ActorService):
         full = self._log_store.disk_full_error if self._log_store else self._journal_open_error
         if full is not None:
             return [_describe_journal_problem(full)]
-        if self._log_store is None or self._log_store.has_space:
+        if self._log_store is None or self._log_store.has_disk_space:
             return []
         return [
             f"the disk of {self._journal_directory} has no space for the next {limits.SEGMENT_BYTES >> 20} MiB of "
@@ -261,7 +263,7 @@ class Follower(ActorService):
                 : limits.MAX_UNRESPONSIVE_PRIMARIES_PER_REPORT
             ]
             if reported:
-                gone.update(await self.environment.peers.report_unresponsive_primaries(reported))
+                gone.update(await self.environment.actor_client.report_unresponsive_primaries(reported))
                 await asyncio.sleep(lease_seconds)
 
     async def _drop_obsolete_logs(self, logs: LogStore) -> None:
@@ -279,11 +281,8 @@ class Follower(ActorService):
                     break
                 asked = leaderless[start : start + limits.DATABASES_PER_MEMBERSHIP_CHECK]
                 with suppress(Error):  # the next round asks again
-                    for (
-                        database
-                    ) in await self.environment.peers.internal_registry_proxy().find_former_memberships(
-                        self.name, asked
-                    ):
+                    registry = self.environment.actor_client.registry_proxy_for_actors()
+                    for database in await registry.find_former_memberships(self.name, asked):
                         history = await asyncio.to_thread(self._read_cold_storage_log_history, database)
                         if logs.is_leaderless(database, boottime(), seconds):
                             logs.drop_obsolete_log(database, history)
@@ -337,7 +336,7 @@ class Follower(ActorService):
             self.region,
             os.getpid(),
             state,
-            databases=self._log_store.log_count if self._log_store else 0,
+            databases=self._log_store.database_log_count if self._log_store else 0,
             problems=problems,
             syncs=self._log_store.journal.fsync_count if self._log_store else 0,
             sync_seconds=self._log_store.journal.total_fsync_seconds if self._log_store else 0.0,

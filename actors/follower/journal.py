@@ -22,9 +22,9 @@ from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower import quarantine
 from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import (
-    Checkpoint,
-    CheckpointEntry,
-    EncodedCheckpoint,
+    DatabaseCheckpointEntry,
+    EncodedJournalCheckpoint,
+    JournalCheckpoint,
     ReplayStartRecord,
 )
 from raylite.actors.follower.ownership import JournalOwner, claim_journal_directory
@@ -69,9 +69,9 @@ class Journal:
 
     Attributes:
         recovered_logs: The state of each database when the journal was opened, by id. All of it is durable.
-        oldest_segment: The number of the oldest segment.
-        newest_segment: The number of the segment that is being written.
-        has_space: False if the latest attempt to allocate the next segment failed for lack of space.
+        oldest_segment_number: The number of the oldest segment.
+        newest_segment_number: The number of the segment that is being written.
+        has_disk_space: False if the latest attempt to allocate the next segment failed for lack of space.
         fsync_count: The number of calls to `sync` so far.
         total_fsync_seconds: The total duration of those calls.
     """
@@ -88,11 +88,11 @@ class Journal:
         salt: Callable[[], bytes],
     ) -> None:
         self.recovered_logs: dict[str, RecoveredLog] = recovery.recovered_logs
-        self.oldest_segment = min(recovery.salts_by_segment)
+        self.oldest_segment_number = min(recovery.salts_by_segment)
         self._file_system, self._directory, self._lock_descriptor = files, directory, lock
         self._salts_by_segment, self._current_segment = recovery.salts_by_segment, current
-        self._segment_bytes, self._make_segment_salt = segment_bytes, salt
-        self.newest_segment, self.has_space = current.header.number, True
+        self._segment_capacity_bytes, self._make_segment_salt = segment_bytes, salt
+        self.newest_segment_number, self.has_disk_space = current.header.number, True
         self._is_next_segment_preallocated = False
         self._last_scanned_range_and_index: tuple[UnindexedLogRange, StoredLog] | None = None
         self._failure_reason = ""
@@ -150,7 +150,7 @@ class Journal:
 
         Records of the commit position do not count, because they may safely be lost.
         """
-        return self._current_segment.end_of_records_needing_fsync > self._current_segment.synced_offset
+        return self._current_segment.end_of_records_needing_fsync > self._current_segment.fsynced_offset
 
     @property
     def needs_sync_mark(self) -> bool:
@@ -226,19 +226,22 @@ class Journal:
     def preallocate_segment_if_needed(self) -> None:
         """Preallocate the next segment if the current one is nearly full. Otherwise this is cheap.
 
-        `has_space` tells whether the allocation succeeded. After a failure, every call tries again.
+        `has_disk_space` tells whether the allocation succeeded. After a failure, every call tries again.
         """
-        if not self._is_next_segment_preallocated and (self._is_segment_nearly_full or not self.has_space):
+        if not self._is_next_segment_preallocated and (
+            self._is_segment_nearly_full or not self.has_disk_space
+        ):
             with self._mark_broken_on_error("journal preallocation failed"):
                 self._is_next_segment_preallocated = segments.preallocate_next_segment(
-                    self._file_system, self._directory, self._segment_bytes
+                    self._file_system, self._directory, self._segment_capacity_bytes
                 )
-            self.has_space = self._is_next_segment_preallocated
+            self.has_disk_space = self._is_next_segment_preallocated
 
     @property
     def _is_segment_nearly_full(self) -> bool:
         return (
-            self._current_segment.capacity_bytes - self._current_segment.end_offset < self._segment_bytes // 4
+            self._current_segment.capacity_bytes - self._current_segment.end_offset
+            < self._segment_capacity_bytes // 4
         )
 
     def read_chunk(self, location: JournalRecordLocation) -> bytes:
@@ -248,13 +251,13 @@ class Journal:
     def read_chunks(self, locations: Sequence[JournalRecordLocation]) -> list[bytes]:
         """Return the encoded chunks at these locations. Raise `Corrupt` if any differs from what was written."""
         found: list[bytes] = []
-        for segment, group in groupby(locations, key=lambda location: location.segment):
-            with self._open_segment_file(segment) as descriptor:
+        for segment_number, group in groupby(locations, key=lambda location: location.segment_number):
+            with self._open_segment_file(segment_number) as descriptor:
                 found += [self._read_chunk_record(descriptor, location) for location in group]
         return found
 
     def read_unindexed_chunks(
-        self, database: str, part: UnindexedLogRange, after: Bookmark, limit: int
+        self, database_id: str, part: UnindexedLogRange, after: Bookmark, limit: int
     ) -> list[bytes] | None:
         """Read about `limit` bytes of chunks after position `after`, from a log range that is not indexed in memory.
 
@@ -264,7 +267,10 @@ class Journal:
         if self._last_scanned_range_and_index is None or self._last_scanned_range_and_index[0] is not part:
             self._last_scanned_range_and_index = None
             try:
-                self._last_scanned_range_and_index = part, self._rebuild_index_for_log_range(database, part)
+                self._last_scanned_range_and_index = (
+                    part,
+                    self._rebuild_index_for_log_range(database_id, part),
+                )
             except FileNotFoundError as error:
                 raise Corrupt(
                     "a follower's journal",
@@ -275,12 +281,12 @@ class Journal:
         chosen = log.chunk_slice_after(after, limit)
         return None if chosen is None else self.read_chunks(log.log_index.chunk_journal_locations[chosen])
 
-    def _rebuild_index_for_log_range(self, database: str, part: UnindexedLogRange) -> StoredLog:
+    def _rebuild_index_for_log_range(self, database_id: str, part: UnindexedLogRange) -> StoredLog:
         """Rebuild the index of an old part of a database's log from its journal records, including truncations."""
         base, some = part.log_state_before_range, "an incarnation"
         state = RecoveredLog.from_checkpoint(
-            CheckpointEntry(
-                database, some, 0, base.position, base.members, base.epoch_table, base.entry_unix_time_us,
+            DatabaseCheckpointEntry(
+                database_id, some, 0, base.position, base.members, base.epoch_table, base.entry_unix_time_us,
                 ReplayStartRecord.OLDEST_REMAINING_RECORD, False,
                 False
             )
@@ -290,7 +296,7 @@ class Journal:
             for item in scan_segment(
                 self._file_system, self._directory, number, following
             ).records_and_invalid_ranges:
-                if isinstance(item, ValidRecord) and item.header.database == database:
+                if isinstance(item, ValidRecord) and item.header.database_id == database_id:
                     state.replay_record(
                         item.header.kind,
                         item.payload,
@@ -302,18 +308,18 @@ class Journal:
         if end is None:
             raise Corrupt(
                 "a follower's log",
-                f"database {database}",
+                f"database {database_id}",
                 f"log entry {part.end_position} is missing from the journal",
             )
         state.stored_log.log_index.truncate(end)
         return state.stored_log
 
-    def delete_segments(self, checkpoint: Checkpoint | EncodedCheckpoint) -> None:
+    def delete_segments(self, checkpoint: JournalCheckpoint | EncodedJournalCheckpoint) -> None:
         """Write the checkpoint file and delete the segments that it replaces. This is cheap if there are none.
 
         The checkpoint needs space too. If `StorageFull` is raised, nothing has changed.
         """
-        old = range(self.oldest_segment, checkpoint.first_segment)
+        old = range(self.oldest_segment_number, checkpoint.first_kept_segment_number)
         if not old:
             return
         with self._mark_broken_on_error("journal compaction failed"):
@@ -325,7 +331,7 @@ class Journal:
             ]
             log_checkpoint.remove_segments(self._file_system, self._directory, paths)
             log_checkpoint.preallocate_next_checkpoint(self._file_system, self._directory)
-        self.oldest_segment = checkpoint.first_segment
+        self.oldest_segment_number = checkpoint.first_kept_segment_number
 
     def close(self) -> None:
         """Fsync the journal, record in it that it was fsynced, and unlock its directory.
@@ -342,29 +348,33 @@ class Journal:
     def _rotate_segment(self, size: int) -> None:
         """Continue in a new segment. The old one is fsynced first, so it can never have a torn tail."""
         old = self._current_segment
-        if old.synced_offset < old.end_offset:
+        if old.fsynced_offset < old.end_offset:
             old.sync()
         header = SegmentHeader(
             old.header.number + 1,
             self._make_segment_salt(),
             old.header.number,
             old.end_offset,
-            old.database_count,
+            old.database_count_in_segment,
         )
-        needed = max(self._segment_bytes, FIRST_RECORD_OFFSET + size + SYNC_MARK_RECORD.size_bytes)
+        needed = max(self._segment_capacity_bytes, FIRST_RECORD_OFFSET + size + SYNC_MARK_RECORD.size_bytes)
         try:
             descriptor = segments.create(self._file_system, self._directory, header, b"", [needed])
         except StorageFull:
-            self.has_space = self._is_next_segment_preallocated = False
+            self.has_disk_space = self._is_next_segment_preallocated = False
             raise
         self._salts_by_segment[header.number] = header.salt
         self._current_segment = WritableSegment(self._file_system, descriptor, header, set())
-        self.newest_segment, self.has_space, self._is_next_segment_preallocated = header.number, True, False
+        self.newest_segment_number, self.has_disk_space, self._is_next_segment_preallocated = (
+            header.number,
+            True,
+            False,
+        )
         old.close()
 
     def _read_chunk_record(self, descriptor: int, location: JournalRecordLocation) -> bytes:
         data = memoryview(self._file_system.pread(descriptor, location.size_bytes, location.offset))
-        head = decode_record_header(data, 0, location.offset, self._salts_by_segment[location.segment])
+        head = decode_record_header(data, 0, location.offset, self._salts_by_segment[location.segment_number])
         if head is None or head.kind != RecordKind.CHUNK or head.end_offset - head.start_offset != len(data):
             raise _corrupt_record_error(location, "invalid record header")
         payload = data[head.payload_offset - head.start_offset :]
@@ -406,7 +416,9 @@ class Journal:
 
 
 def _corrupt_record_error(location: JournalRecordLocation, reason: str) -> Corrupt:
-    return Corrupt("a follower's journal", f"segment {location.segment} offset {location.offset}", reason)
+    return Corrupt(
+        "a follower's journal", f"segment {location.segment_number} offset {location.offset}", reason
+    )
 
 
 def _create_segment_after_recovery(

@@ -27,9 +27,9 @@ from raylite.actors.core.log_effects import (
     StoreLogDiscarded,
 )
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.follower.checkpoint import CheckpointBuilder
+from raylite.actors.follower.checkpoint import JournalCheckpointBuilder
 from raylite.actors.follower.journal import MAX_WRITE_BYTES_ON_FULL_DISK, Journal
-from raylite.actors.follower.pins import SegmentPins
+from raylite.actors.follower.pins import NeededSegmentTracker
 from raylite.actors.follower.records import (
     ENCODED_LOG_POSITION_BYTES,
     RECORD_HEADER_BYTES,
@@ -38,11 +38,11 @@ from raylite.actors.follower.records import (
 )
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import DeferredReply, WriteBatcher
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
     Corrupt,
@@ -78,7 +78,7 @@ class LogStore:
     def __init__(
         self,
         journal: Journal,
-        spawn: SpawnTask,
+        spawn: SpawnTaskCallback,
         crash: FatalDiskErrorCallback,
         write_batcher: WriteBatcher,
         *,
@@ -93,7 +93,7 @@ class LogStore:
             write_batcher,
         )
         self._fatal_error: Error | None = None
-        self._lease_seconds = lease_seconds
+        self._leader_lease_seconds = lease_seconds
         self._logs_by_database = {
             database: core.FollowerLog(
                 database,
@@ -119,30 +119,36 @@ class LogStore:
             name: log for name, log in self._logs_by_database.items() if log.is_discarded_as_corrupt
         }
         self._logs_expecting_heartbeats: dict[str, core.FollowerLog] = {}
-        self._journal_segment_pins, self._checkpoint_builder = SegmentPins(), CheckpointBuilder()
+        self._journal_segment_pins, self._checkpoint_builder = (
+            NeededSegmentTracker(),
+            JournalCheckpointBuilder(),
+        )
         for log in self._logs_by_database.values():
             self._on_log_changed(log)
         for database in self._deleted_databases:
             self._checkpoint_builder.mark_database_deleted(database)
         self._checkpoint_builder.build(
-            journal.oldest_segment
+            journal.oldest_segment_number
         )  # later, encoding all entries would delay requests
         self.diverged_commits_by_database: dict[str, Bookmark] = {}
         self._databases_with_deferred_promise: set[str] = set()
         self._replies_awaiting_fsync: list[tuple[DeferredReply[WireMessage], WireMessage]] = []
         self._loop = asyncio.get_running_loop()
         self._is_group_commit_scheduled = self._has_written_since_tick = False
-        self._newest_segment_at_last_tick, self._may_have_deletable_segments = journal.newest_segment, True
+        self._newest_segment_at_last_tick, self._may_have_deletable_segments = (
+            journal.newest_segment_number,
+            True,
+        )
         self._next_segment_deletion_at = self._next_segment_preallocation_at = 0.0
         self._segment_scan_lock = asyncio.Lock()
 
     @property
-    def has_space(self) -> bool:
+    def has_disk_space(self) -> bool:
         """Whether the journal can grow. False if the latest attempt to allocate a segment found the disk full."""
-        return self.journal.has_space
+        return self.journal.has_disk_space
 
     @property
-    def log_count(self) -> int:
+    def database_log_count(self) -> int:
         """The number of databases that have a log on this follower."""
         return len(self._logs_by_database)
 
@@ -172,7 +178,9 @@ class LogStore:
             database
             for database in chain(
                 sorted(self._corrupt_logs_by_database),
-                self._journal_segment_pins.databases_needing_older_segments(self.journal.newest_segment),
+                self._journal_segment_pins.databases_needing_older_segments(
+                    self.journal.newest_segment_number
+                ),
             )
             if self.is_leaderless(database, now, seconds)
             and database not in self.diverged_commits_by_database
@@ -191,7 +199,7 @@ class LogStore:
         self.journal.reserve_space(MAX_WRITE_BYTES_ON_FULL_DISK)
         self._create_empty_log(database)
 
-    def find_missing_logs(self, payload: m.CheckLogs) -> m.MissingLogs:
+    def find_missing_logs(self, payload: m.FindMissingLogsRequest) -> m.FindMissingLogsReply:
         """Return a reply that lists the requested databases whose logs this follower lacks. Does no I/O.
 
         A log also counts as missing if it is corrupt, or if its id (incarnation) or commit position differs
@@ -206,7 +214,7 @@ class LogStore:
             or log.incarnation != incarnation
             or committed not in (None, log.commit_position)
         )
-        return m.MissingLogs("", tuple(lacking))
+        return m.FindMissingLogsReply("", tuple(lacking))
 
     def is_leaderless(self, database: str, now: float, seconds: float) -> bool:
         """Return whether the database has a log here that has had no leader for `seconds`."""
@@ -220,18 +228,21 @@ class LogStore:
         """
         if self._fatal_error is not None:
             raise self._fatal_error
-        log = self._logs_by_database.get(payload.database)
+        log = self._logs_by_database.get(payload.database_id)
         reply: DeferredReply[WireMessage] = DeferredReply(loop=self._loop)
-        if log is None and (payload.database in self._deleted_databases or not isinstance(payload, m.Join)):
-            self._queue_reply(
+        if log is None and (
+            payload.database_id in self._deleted_databases or not isinstance(payload, m.CreateLogRequest)
+        ):
+            self._queue_reply_until_fsync(
                 reply, self._reply_for_missing_log(payload)
             )  # the deletion may not be fsynced yet
             return reply
         try:
             self.journal.reserve_space(
-                _max_journal_bytes_for_request(payload, log), for_compaction=isinstance(payload, m.Compact)
+                _max_journal_bytes_for_request(payload, log),
+                for_compaction=isinstance(payload, m.CompactLogRequest),
             )
-            if log is None and not self.journal.has_space:
+            if log is None and not self.journal.has_disk_space:
                 return error_to_failure(
                     self.disk_full_error
                     or StorageFull(
@@ -239,15 +250,17 @@ class LogStore:
                         "there is no space for another segment file of the follower's journal",
                     )
                 )
-            if log is None or (isinstance(payload, m.Join) and log.must_recreate_log_for_join(payload)):
-                self._queue_reply(reply, self._create_empty_log(payload.database))
+            if log is None or (
+                isinstance(payload, m.CreateLogRequest) and log.must_recreate_log_for_join(payload)
+            ):
+                self._queue_reply_until_fsync(reply, self._create_empty_log(payload.database_id))
             else:
-                log.has_disk_space, log.wall_clock_us = self.journal.has_space, wall_us()
+                log.has_disk_space, log.wall_clock_us = self.journal.has_disk_space, wall_us()
                 self._apply_effects(log, log.receive(payload, reply, boottime()))
-                if isinstance(payload, m.Append) and not payload.on_demand:
-                    self._logs_expecting_heartbeats[log.database] = log
-                elif isinstance(payload, m.Promise) and log.has_promise_awaiting_lease_expiry:
-                    self._databases_with_deferred_promise.add(log.database)
+                if isinstance(payload, m.AppendRequest) and not payload.omits_periodic_heartbeats:
+                    self._logs_expecting_heartbeats[log.database_id] = log
+                elif isinstance(payload, m.EpochPromiseRequest) and log.has_promise_awaiting_lease_expiry:
+                    self._databases_with_deferred_promise.add(log.database_id)
         except StorageFull as error:
             self.disk_full_error = error
             return core.disk_full_reply(payload) or error_to_failure(error)
@@ -257,10 +270,12 @@ class LogStore:
         return reply
 
     def _reply_for_missing_log(self, payload: m.FollowerRequest) -> WireMessage:
-        if isinstance(payload, m.Drop):
-            return m.Dropped(payload.database)
-        is_deleted = payload.database in self._deleted_databases
-        return m.NoSuchLog(payload.database, getattr(payload, "number", 0), dropped=is_deleted)
+        if isinstance(payload, m.DeleteDatabaseLogRequest):
+            return m.DeleteDatabaseLogReply(payload.database_id)
+        is_deleted = payload.database_id in self._deleted_databases
+        return m.NoSuchLog(
+            payload.database_id, getattr(payload, "message_number", 0), is_database_deleted=is_deleted
+        )
 
     def tick(self, now: float) -> None:
         """Answer the promise requests that waited for an old lease to expire, and maintain the journal's segments.
@@ -280,8 +295,8 @@ class LogStore:
         if not self._has_written_since_tick:
             self.journal.write_sync_mark()
         self._has_written_since_tick = False
-        if self.journal.newest_segment > self._newest_segment_at_last_tick:
-            self._newest_segment_at_last_tick = self.journal.newest_segment
+        if self.journal.newest_segment_number > self._newest_segment_at_last_tick:
+            self._newest_segment_at_last_tick = self.journal.newest_segment_number
             for log in self._logs_with_in_memory_index.values():
                 log.stored_log.evict_index_before_segment(
                     self._newest_segment_at_last_tick - limits.JOURNAL_SEGMENTS_INDEXED_IN_MEMORY + 1
@@ -291,10 +306,10 @@ class LogStore:
                 for name, log in self._logs_with_in_memory_index.items()
                 if log.log_index.chunk_journal_locations
             }
-        if self.journal.has_space or now >= self._next_segment_preallocation_at:
+        if self.journal.has_disk_space or now >= self._next_segment_preallocation_at:
             self.journal.preallocate_segment_if_needed()
             self._next_segment_preallocation_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
-            self.disk_full_error = None if self.journal.has_space else self.disk_full_error
+            self.disk_full_error = None if self.journal.has_disk_space else self.disk_full_error
         if self._may_have_deletable_segments and now >= self._next_segment_deletion_at:
             self._may_have_deletable_segments, self._next_segment_deletion_at = (
                 False,
@@ -304,8 +319,8 @@ class LogStore:
 
     def _delete_unneeded_segments(self) -> None:
         """Delete the segments that no log needs."""
-        first = self._journal_segment_pins.oldest_needed_segment(self.journal.newest_segment)
-        if first > self.journal.oldest_segment:
+        first = self._journal_segment_pins.oldest_needed_segment(self.journal.newest_segment_number)
+        if first > self.journal.oldest_segment_number:
             if self.journal.has_unsynced_records:
                 self.journal.sync()  # the checkpoint must not be ahead of the durable segments
             try:
@@ -315,7 +330,7 @@ class LogStore:
 
     def _on_log_changed(self, log: core.FollowerLog) -> None:
         self._journal_segment_pins.set_oldest_needed_segment(
-            log.database, log.stored_log.oldest_journal_segment_number
+            log.database_id, log.stored_log.oldest_journal_segment_number
         )
         self._checkpoint_builder.mark_log_changed(log)
 
@@ -324,24 +339,24 @@ class LogStore:
         self._fsync_and_send_replies()
         self.journal.close()
 
-    def _create_empty_log(self, database: str) -> m.Joined:
+    def _create_empty_log(self, database: str) -> m.CreateLogReply:
         """Create an empty log for the database under a new random incarnation id. It replaces any earlier log."""
         incarnation = token_hex(8)
         self.diverged_commits_by_database.pop(database, None)
         (location,) = self.journal.write([JournalRecord(database, StoreFollowerJoined(incarnation))])
-        self._untrack_log(database)
-        held = StoredLog(LogIndex(initial_bookmark(database), None), join_segment=location.segment)
+        self._remove_log_from_tracking_sets(database)
+        held = StoredLog(LogIndex(empty_log_bookmark(database), None), join_segment=location.segment_number)
         self._logs_by_database[database] = core.FollowerLog(
-            database, incarnation, held, started=boottime(), lease_seconds=self._lease_seconds
+            database, incarnation, held, started=boottime(), lease_seconds=self._leader_lease_seconds
         )
         self._on_log_changed(self._logs_by_database[database])
         self._may_have_deletable_segments = True
-        return m.Joined(database, incarnation)
+        return m.CreateLogReply(database, incarnation)
 
     def _apply_effects(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
         """Write a request's changes to the journal, and queue its replies until those changes are durable."""
         records = [
-            JournalRecord(log.database, one) for one in effects if not isinstance(one, _REPLY_EFFECT_TYPES)
+            JournalRecord(log.database_id, one) for one in effects if not isinstance(one, _REPLY_EFFECT_TYPES)
         ]
         if records:
             self._has_written_since_tick = True
@@ -357,10 +372,10 @@ class LogStore:
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StoreChunk):
                     log.stored_log.log_index.chunk_journal_locations.append(location)
-                    self._logs_with_in_memory_index[log.database] = log
+                    self._logs_with_in_memory_index[log.database_id] = log
                 elif isinstance(record.change, StoreLogBase):
                     log.stored_log.segment_recording_log_start, self._may_have_deletable_segments = (
-                        location.segment,
+                        location.segment_number,
                         True,
                     )
                 elif isinstance(record.change, StoreDatabaseDeleted | StoreLogDiscarded):
@@ -370,7 +385,9 @@ class LogStore:
                 self._on_log_changed(log)
         for effect in effects:  # a failed write has raised above, so it sends no reply
             if isinstance(effect, core.SendReply):
-                self._queue_reply(cast("DeferredReply[WireMessage]", effect.reply_to), effect.message)
+                self._queue_reply_until_fsync(
+                    cast("DeferredReply[WireMessage]", effect.reply_to), effect.message
+                )
             elif isinstance(effect, core.ReadChunksAtJournalOffsets):
                 self._spawn_task(self._read_chunks_at_known_locations(log, effect))
             elif isinstance(effect, core.ScanJournalForChunks):
@@ -379,16 +396,16 @@ class LogStore:
     def _on_log_deleted_or_corrupt(self, log: core.FollowerLog) -> None:
         """Replace the log of a deleted database with a tombstone, or list a discarded log as corrupt."""
         if not log.is_database_deleted:
-            self._corrupt_logs_by_database[log.database] = log
+            self._corrupt_logs_by_database[log.database_id] = log
         else:
-            self._untrack_log(log.database)
-            del self._logs_by_database[log.database]
-            self.diverged_commits_by_database.pop(log.database, None)
-            self._databases_with_deferred_promise.discard(log.database)
-            self._deleted_databases[log.database] = None
-            self._checkpoint_builder.mark_database_deleted(log.database)
+            self._remove_log_from_tracking_sets(log.database_id)
+            del self._logs_by_database[log.database_id]
+            self.diverged_commits_by_database.pop(log.database_id, None)
+            self._databases_with_deferred_promise.discard(log.database_id)
+            self._deleted_databases[log.database_id] = None
+            self._checkpoint_builder.mark_database_deleted(log.database_id)
 
-    def _untrack_log(self, database: str) -> None:
+    def _remove_log_from_tracking_sets(self, database: str) -> None:
         self._journal_segment_pins.set_oldest_needed_segment(database, None)
         for subset in (
             self._logs_with_in_memory_index,
@@ -405,7 +422,7 @@ class LogStore:
         self._fatal_error = error
         self._on_fatal_error(error)
 
-    def _queue_reply(self, reply: DeferredReply[WireMessage], message: WireMessage) -> None:
+    def _queue_reply_until_fsync(self, reply: DeferredReply[WireMessage], message: WireMessage) -> None:
         """Queue a reply, to be sent after the journal's fsync at the end of this iteration of the event loop."""
         self._replies_awaiting_fsync.append((reply, message))
         if not self._is_group_commit_scheduled:
@@ -450,7 +467,7 @@ class LogStore:
         async with self._segment_scan_lock:
             part = log.stored_log.unindexed_range_after(effect.after_position)
             if part is None:
-                self._queue_reply(
+                self._queue_reply_until_fsync(
                     cast("DeferredReply[WireMessage]", effect.reply_to),
                     log.position_not_found_reply(effect.after_position),
                 )
@@ -460,7 +477,7 @@ class LogStore:
                 effect,
                 partial(
                     self.journal.read_unindexed_chunks,
-                    log.database,
+                    log.database_id,
                     part,
                     effect.after_position,
                     effect.max_bytes,
@@ -488,15 +505,15 @@ class LogStore:
         answer = (
             log.position_not_found_reply(effect.after_position)
             if chunks is None
-            else m.Chunks(
-                log.database,
+            else m.ReadChunksReply(
+                log.database_id,
                 effect.after_position,
                 chunks,
                 effect.last_entry_position,
                 effect.commit_position,
             )
         )
-        self._queue_reply(cast("DeferredReply[WireMessage]", effect.reply_to), answer)
+        self._queue_reply_until_fsync(cast("DeferredReply[WireMessage]", effect.reply_to), answer)
 
 
 def _max_journal_bytes_for_request(payload: m.FollowerRequest, log: core.FollowerLog | None) -> int:
@@ -504,19 +521,19 @@ def _max_journal_bytes_for_request(payload: m.FollowerRequest, log: core.Followe
 
     It is 0 for a request that only updates the commit position, as that record is skipped on a full disk.
     """
-    record = RECORD_HEADER_BYTES + len(payload.database.encode()) + ENCODED_LOG_POSITION_BYTES
+    record = RECORD_HEADER_BYTES + len(payload.database_id.encode()) + ENCODED_LOG_POSITION_BYTES
     match payload:
-        case m.Append() if payload.chunks or (
+        case m.AppendRequest() if payload.chunks or (
             log and payload.epoch > log.epoch_promise_and_lease.promised_epoch
         ):
             return record * (_MAX_NON_CHUNK_RECORDS_PER_REQUEST + len(payload.chunks)) + sum(
                 map(len, payload.chunks)
             )
-        case m.Append() | m.InspectLog() | m.ReadChunks():
+        case m.AppendRequest() | m.LogStatusRequest() | m.ReadChunksRequest():
             return 0
-        case m.Bootstrap() | m.Rebase():
+        case m.BootstrapLogRequest() | m.ResetLogBaseRequest():
             return record * _MAX_NON_CHUNK_RECORDS_PER_REQUEST + len(msgspec.msgpack.encode(payload))
-        case m.Compact() if log:
+        case m.CompactLogRequest() if log:
             return record * _MAX_NON_CHUNK_RECORDS_PER_REQUEST + 2 * len(
                 msgspec.msgpack.encode((log.log_index.members, log.log_index.epoch_table))
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 
-class SegmentPins:
+class NeededSegmentTracker:
     """Tracks the oldest journal segment that each database's log needs.
 
     That segment and all later ones must not be deleted.

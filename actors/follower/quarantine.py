@@ -49,7 +49,9 @@ def quarantine_journal_files(files: FileSystem, directory: Path) -> None:
         evicted = _evict_oldest_files(files, folder)
     files.sync_directory(folder)
     omitted = f" The oldest {evicted} were not kept, because the quarantine is full." if evicted else ""
-    log.write_event(log.Event("problem", f"The journal is corrupt. Its files are kept in {folder}.{omitted}"))
+    log.write_log_event(
+        log.LogEvent("problem", f"The journal is corrupt. Its files are kept in {folder}.{omitted}")
+    )
 
 
 def _evict_oldest_files(files: FileSystem, folder: Path) -> int:

@@ -22,7 +22,7 @@ import zlib
 
 import msgspec
 
-from raylite.actors.core.chunk import check_version, decode_members, encode_members
+from raylite.actors.core.chunk import check_chunk_format_version, decode_members, encode_members
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -69,9 +69,9 @@ JournalChange = (
 
 
 class JournalRecord(msgspec.Struct, frozen=True):
-    """One change to one database. `database` is its id, of at most 255 bytes."""
+    """One change to one database. `database_id` is its id, of at most 255 bytes."""
 
-    database: str
+    database_id: str
     change: JournalChange
 
 
@@ -79,11 +79,11 @@ class RecordKind(enum.IntEnum):
     """The type of a journal record."""
 
     FOLLOWER_JOINED = 1
-    BOOTSTRAPPED = 2
-    PROMISED = 3
+    INITIAL_MEMBERS_SET = 2
+    EPOCH_PROMISED = 3
     CHUNK = 4
-    TRUNCATED = 5
-    COMMITTED = 6
+    LOG_TRUNCATED = 5
+    COMMIT_POSITION_SET = 6
     LOG_DISCARDED = 7
     SYNC_MARK = 8
     LOG_BASE_SET = 9
@@ -91,7 +91,7 @@ class RecordKind(enum.IntEnum):
 
 
 _KNOWN_RECORD_KINDS = frozenset(map(int, RecordKind))
-RECORD_KINDS_WITHOUT_FSYNC = frozenset((RecordKind.COMMITTED, RecordKind.SYNC_MARK))
+RECORD_KINDS_WITHOUT_FSYNC = frozenset((RecordKind.COMMIT_POSITION_SET, RecordKind.SYNC_MARK))
 """The kinds of record that need no fsync, because a log is still correct without them."""
 
 
@@ -102,14 +102,14 @@ class EncodedRecordFields(msgspec.Struct, frozen=True, gc=False):
     """
 
     kind: RecordKind
-    database: bytes
+    database_id: bytes
     payload_prefix: bytes = b""
     payload_body: bytes | memoryview = b""
 
     @property
     def size_bytes(self) -> int:
         """The size of the encoded record in bytes, including its header."""
-        return RECORD_HEADER_BYTES + len(self.database) + len(self.payload_prefix) + len(self.payload_body)
+        return RECORD_HEADER_BYTES + len(self.database_id) + len(self.payload_prefix) + len(self.payload_body)
 
 
 SYNC_MARK_RECORD = EncodedRecordFields(RecordKind.SYNC_MARK, b"")
@@ -122,7 +122,7 @@ class RecordHeader(msgspec.Struct, frozen=True, gc=False):
     """
 
     kind: int
-    database: str
+    database_id: str
     payload_checksum: int
     database_count_in_segment: int
     segment_fsynced_offset: int
@@ -133,28 +133,30 @@ class RecordHeader(msgspec.Struct, frozen=True, gc=False):
 
 def encode_record_fields(record: JournalRecord) -> EncodedRecordFields:
     """Split a record into its encoded fields, without copying a chunk's data."""
-    database = record.database.encode()
-    if len(database) > MAX_DATABASE_ID_BYTES:
-        raise ValueError(f"database id is too long: {len(database)} bytes (limit: {MAX_DATABASE_ID_BYTES})")
+    database_id = record.database_id.encode()
+    if len(database_id) > MAX_DATABASE_ID_BYTES:
+        raise ValueError(
+            f"database id is too long: {len(database_id)} bytes (limit: {MAX_DATABASE_ID_BYTES})"
+        )
     match record.change:
         case StoreChunk(chunk, encoded):
-            return EncodedRecordFields(RecordKind.CHUNK, database, chunk.position.pack(), encoded)
+            return EncodedRecordFields(RecordKind.CHUNK, database_id, chunk.position.pack(), encoded)
         case StoreCommitPosition(position):
-            return EncodedRecordFields(RecordKind.COMMITTED, database, position.pack())
+            return EncodedRecordFields(RecordKind.COMMIT_POSITION_SET, database_id, position.pack())
         case StorePromisedEpoch(epoch):
-            return EncodedRecordFields(RecordKind.PROMISED, database, _EPOCH_STRUCT.pack(epoch))
+            return EncodedRecordFields(RecordKind.EPOCH_PROMISED, database_id, _EPOCH_STRUCT.pack(epoch))
         case StoreLogTruncation(position):
-            return EncodedRecordFields(RecordKind.TRUNCATED, database, position.pack())
+            return EncodedRecordFields(RecordKind.LOG_TRUNCATED, database_id, position.pack())
         case StoreInitialMembers(members):
-            return EncodedRecordFields(RecordKind.BOOTSTRAPPED, database, encode_members(members))
+            return EncodedRecordFields(RecordKind.INITIAL_MEMBERS_SET, database_id, encode_members(members))
         case StoreLogBase(base):
-            return EncodedRecordFields(RecordKind.LOG_BASE_SET, database, msgspec.msgpack.encode(base))
+            return EncodedRecordFields(RecordKind.LOG_BASE_SET, database_id, msgspec.msgpack.encode(base))
         case StoreFollowerJoined(incarnation):
-            return EncodedRecordFields(RecordKind.FOLLOWER_JOINED, database, incarnation.encode())
+            return EncodedRecordFields(RecordKind.FOLLOWER_JOINED, database_id, incarnation.encode())
         case StoreLogDiscarded():
-            return EncodedRecordFields(RecordKind.LOG_DISCARDED, database)
+            return EncodedRecordFields(RecordKind.LOG_DISCARDED, database_id)
         case StoreDatabaseDeleted():
-            return EncodedRecordFields(RecordKind.DATABASE_DELETED, database)
+            return EncodedRecordFields(RecordKind.DATABASE_DELETED, database_id)
 
 
 def check_supported_format(kind: int, payload: memoryview) -> None:
@@ -164,20 +166,20 @@ def check_supported_format(kind: int, payload: memoryview) -> None:
             "a journal record", f"kind {kind}", f"kinds up to {max(_KNOWN_RECORD_KINDS)}"
         )
     if kind == RecordKind.CHUNK:
-        check_version(payload[ENCODED_LOG_POSITION_BYTES:], "a log entry in a journal")
+        check_chunk_format_version(payload[ENCODED_LOG_POSITION_BYTES:], "a log entry in a journal")
 
 
 def decode_journal_change(kind: int, payload: memoryview) -> JournalChange:
     """Decode the payload of any record except a CHUNK. Raise `Corrupt` if it is invalid."""
     try:
         match kind:
-            case RecordKind.COMMITTED:
+            case RecordKind.COMMIT_POSITION_SET:
                 return StoreCommitPosition(_decode_position_payload(payload))
-            case RecordKind.PROMISED:
+            case RecordKind.EPOCH_PROMISED:
                 return StorePromisedEpoch(_EPOCH_STRUCT.unpack(payload)[0])
-            case RecordKind.TRUNCATED:
+            case RecordKind.LOG_TRUNCATED:
                 return StoreLogTruncation(_decode_position_payload(payload))
-            case RecordKind.BOOTSTRAPPED:
+            case RecordKind.INITIAL_MEMBERS_SET:
                 return StoreInitialMembers(decode_members(bytes(payload)))
             case RecordKind.LOG_BASE_SET:
                 return StoreLogBase(msgspec.msgpack.decode(payload, type=LogBase))
@@ -223,7 +225,7 @@ class RecordEncoder:
     """
 
     def __init__(self, segment: int, salt: bytes, offset: int, synced: int, databases: set[bytes]) -> None:
-        self._segment_number, self._segment_salt, self._synced_offset, self._segment_database_ids = (
+        self._segment_number, self._segment_salt, self._fsynced_offset, self._segment_database_ids = (
             segment,
             salt,
             synced,
@@ -234,19 +236,19 @@ class RecordEncoder:
 
     def add(self, parts: EncodedRecordFields) -> JournalRecordLocation:
         """Encode one more record, and return the location that it will have."""
-        if parts.database:
-            self._segment_database_ids.add(parts.database)
+        if parts.database_id:
+            self._segment_database_ids.add(parts.database_id)
         checksum = zlib.crc32(parts.payload_body, zlib.crc32(parts.payload_prefix))
         size = len(parts.payload_prefix) + len(parts.payload_body)
         fixed = _FIXED_HEADER_STRUCT.pack(
-            RECORD_MAGIC, self._segment_salt, RECORD_FORMAT_VERSION, parts.kind, len(parts.database), size, checksum,
-            len(self._segment_database_ids), self._synced_offset,
+            RECORD_MAGIC, self._segment_salt, RECORD_FORMAT_VERSION, parts.kind, len(parts.database_id), size, checksum,
+            len(self._segment_database_ids), self._fsynced_offset,
         )  # fmt: skip
         location = JournalRecordLocation(
-            self._segment_number, self.end_offset, RECORD_HEADER_BYTES + len(parts.database) + size
+            self._segment_number, self.end_offset, RECORD_HEADER_BYTES + len(parts.database_id) + size
         )
-        own = CHECKSUM_STRUCT.pack(zlib.crc32(parts.database, zlib.crc32(fixed, self.end_offset)))
-        self._encoded_parts += (fixed, own, parts.database, parts.payload_prefix, parts.payload_body)
+        own = CHECKSUM_STRUCT.pack(zlib.crc32(parts.database_id, zlib.crc32(fixed, self.end_offset)))
+        self._encoded_parts += (fixed, own, parts.database_id, parts.payload_prefix, parts.payload_body)
         self.end_offset += location.size_bytes
         return location
 
@@ -269,14 +271,14 @@ def decode_record_header(data: memoryview, index: int, offset: int, salt: bytes)
     )
     if magic != RECORD_MAGIC or found != salt:
         return None
-    database = data[index + RECORD_HEADER_BYTES : index + RECORD_HEADER_BYTES + id_size]
+    database_id = data[index + RECORD_HEADER_BYTES : index + RECORD_HEADER_BYTES + id_size]
     (own,) = CHECKSUM_STRUCT.unpack_from(data, index + _FIXED_HEADER_STRUCT.size)
-    if own != zlib.crc32(database, zlib.crc32(fixed, offset)):
+    if own != zlib.crc32(database_id, zlib.crc32(fixed, offset)):
         return None
     check_stored_format_version("a journal record", version, RECORD_FORMAT_VERSION)
     payload = offset + RECORD_HEADER_BYTES + id_size
     try:
-        name = str(database, "utf-8")
+        name = str(database_id, "utf-8")
     except UnicodeDecodeError:
         return None
     return RecordHeader(kind, name, checksum, databases, synced, offset, payload, payload + size)

@@ -15,7 +15,7 @@ from raylite.actors.core.log_effects import (
     StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import JournalRecordLocation, LogIndex
-from raylite.actors.follower.checkpoint import CheckpointEntry, ReplayStartRecord
+from raylite.actors.follower.checkpoint import DatabaseCheckpointEntry, ReplayStartRecord
 from raylite.actors.follower.records import (
     ENCODED_LOG_POSITION_BYTES,
     JournalChange,
@@ -24,7 +24,7 @@ from raylite.actors.follower.records import (
     decode_journal_change,
     decode_log_position,
 )
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt
 
 _LogChange = (
@@ -48,14 +48,16 @@ class RecoveredLog:
             that.
     """
 
-    def __init__(self, database: str) -> None:
-        self.database = database
+    def __init__(self, database_id: str) -> None:
+        self.database_id = database_id
         self.is_database_deleted = False
         self._reset_to_empty_log("", 0)
 
     def _reset_to_empty_log(self, incarnation: str, segment: int) -> None:
         self.incarnation, self.promised_epoch = incarnation, 0
-        self.stored_log = StoredLog(LogIndex(initial_bookmark(self.database), None), join_segment=segment)
+        self.stored_log = StoredLog(
+            LogIndex(empty_log_bookmark(self.database_id), None), join_segment=segment
+        )
         self.is_discarded_as_corrupt = self.is_discard_recorded = False
         self._awaited_record, self._is_detached_from_base, self._is_replay_finished = (
             ReplayStartRecord.OLDEST_REMAINING_RECORD,
@@ -64,13 +66,13 @@ class RecoveredLog:
         )
 
     @classmethod
-    def from_checkpoint(cls, entry: CheckpointEntry) -> RecoveredLog:
+    def from_checkpoint(cls, entry: DatabaseCheckpointEntry) -> RecoveredLog:
         """Create a database's log from its checkpoint entry, ready for the journal's records to be replayed.
 
         Until `finish_replay`, the log tolerates records that are older than the checkpoint. They may hold
         entries that were later truncated, and that do not lead to the checkpoint's start position.
         """
-        state = cls(entry.database)
+        state = cls(entry.database_id)
         state.incarnation, state.promised_epoch = entry.incarnation, entry.promised_epoch
         state.is_discarded_as_corrupt = state.is_discard_recorded = entry.is_discarded_as_corrupt
         state.is_database_deleted = entry.is_database_deleted
@@ -123,7 +125,7 @@ class RecoveredLog:
                 "the journal has a record for this database after the database was deleted"
             )
         elif isinstance(change, StoreFollowerJoined):
-            self._reset_to_empty_log(change.incarnation, location.segment)
+            self._reset_to_empty_log(change.incarnation, location.segment_number)
         elif self._awaited_record is ReplayStartRecord.FOLLOWER_JOINED_RECORD:
             pass
         elif isinstance(change, StoreLogDiscarded):
@@ -155,7 +157,7 @@ class RecoveredLog:
         self.is_discarded_as_corrupt = True
         self._awaited_record = ReplayStartRecord.OLDEST_REMAINING_RECORD
         self.stored_log = StoredLog(
-            LogIndex(initial_bookmark(self.database), None),
+            LogIndex(empty_log_bookmark(self.database_id), None),
             join_segment=self.stored_log.segment_recording_log_creation,
         )
 
@@ -169,7 +171,7 @@ class RecoveredLog:
             self._is_detached_from_base, self._awaited_record, self.stored_log.segment_recording_log_start = (
                 False,
                 ReplayStartRecord.OLDEST_REMAINING_RECORD,
-                location.segment,
+                location.segment_number,
             )
             return False
         try:
@@ -216,7 +218,7 @@ class RecoveredLog:
                         ReplayStartRecord.OLDEST_REMAINING_RECORD
                     )  # the chunks after it may have been truncated since
                 self.stored_log.set_log_start(base)
-                self.stored_log.segment_recording_log_start = location.segment
+                self.stored_log.segment_recording_log_start = location.segment_number
 
     def _truncate(self, position: Bookmark) -> None:
         stored = self.stored_log
@@ -245,4 +247,4 @@ class RecoveredLog:
         return count
 
     def _corruption_error(self, reason: str) -> Corrupt:
-        return Corrupt("a follower's log", f"database {self.database}", reason)
+        return Corrupt("a follower's log", f"database {self.database_id}", reason)

@@ -87,16 +87,19 @@ class JournalRecovery:
         checkpoint = log_checkpoint.read(files, directory)
         if checkpoint is not None:
             self.recovered_logs = {
-                entry.database: RecoveredLog.from_checkpoint(entry) for entry in checkpoint.database_entries
+                entry.database_id: RecoveredLog.from_checkpoint(entry)
+                for entry in checkpoint.database_entries
             }
             self.superseded_segment_paths = [
-                segment_path(directory, number) for number in numbers if number < checkpoint.first_segment
+                segment_path(directory, number)
+                for number in numbers
+                if number < checkpoint.first_kept_segment_number
             ]
             numbers = numbers[len(self.superseded_segment_paths) :]
         elif log_checkpoint.CHECKPOINT_FILE_NAME in files.list_directory(directory):
             self.found_corruption = True
         new_segment = self._replay_segments(
-            files, directory, numbers, salt, checkpoint.first_segment if checkpoint else 1
+            files, directory, numbers, salt, checkpoint.first_kept_segment_number if checkpoint else 1
         )
         self.found_corruption |= any(
             state.is_discarded_as_corrupt and not state.is_discard_recorded
@@ -139,7 +142,7 @@ class JournalRecovery:
         self.salts_by_segment[scanned.segment_number] = scanned.header.salt
         lost: set[str] = set()
         for item in scanned.records_and_invalid_ranges:
-            if item.start_offset >= scanned.synced_offset:
+            if item.start_offset >= scanned.fsynced_offset:
                 break
             if isinstance(item, InvalidByteRange):
                 lost |= self._databases_affected_by_corruption(item, scanned)
@@ -157,9 +160,9 @@ class JournalRecovery:
 
         Without a valid record header, that is every database in the segment.
         """
-        if bad.database is not None:
-            return frozenset((bad.database,))
-        if scanned.database_count > len(scanned.seen_database_ids):
+        if bad.database_id is not None:
+            return frozenset((bad.database_id,))
+        if scanned.database_count_in_segment > len(scanned.seen_database_ids):
             self.found_corruption = True  # even if no other record names the affected database
             return scanned.seen_database_ids.union(
                 self.recovered_logs
@@ -167,15 +170,15 @@ class JournalRecovery:
         return scanned.seen_database_ids
 
     def _replay_record(self, item: ValidRecord, location: JournalRecordLocation, lost: set[str]) -> None:
-        database = item.header.database
+        database_id = item.header.database_id
         if item.header.kind == RecordKind.DATABASE_DELETED:
-            lost.discard(database)
-        if database in lost:
+            lost.discard(database_id)
+        if database_id in lost:
             return
         try:
-            self._get_or_create_log(database).replay_record(item.header.kind, item.payload, location)
+            self._get_or_create_log(database_id).replay_record(item.header.kind, item.payload, location)
         except Corrupt:
-            lost.add(database)
+            lost.add(database_id)
 
     def _plan_next_segment(self, scanned: ScannedSegment, salt: bytes) -> SegmentToCreate:
         header = _next_segment_header(scanned, salt)
@@ -185,14 +188,14 @@ class JournalRecovery:
         lost: set[str] = set()
         for item in scanned.valid_unsynced_records:
             if item.header.kind != RecordKind.SYNC_MARK:
-                kind, database = RecordKind(item.header.kind), item.header.database.encode()
+                kind, database_id = RecordKind(item.header.kind), item.header.database_id.encode()
                 self._replay_record(
-                    item, encoder.add(EncodedRecordFields(kind, database, b"", item.payload)), lost
+                    item, encoder.add(EncodedRecordFields(kind, database_id, b"", item.payload)), lost
                 )
         self._discard_logs_as_corrupt(lost)
         self._finish_log_replays(encoder)
         header = msgspec.structs.replace(
-            header, synced_offset=encoder.end_offset, database_count=len(databases)
+            header, fsynced_offset=encoder.end_offset, database_count_in_segment=len(databases)
         )
         last = scanned.segment_number if scanned.header is not None else 0
         return SegmentToCreate(
@@ -209,19 +212,21 @@ class JournalRecovery:
             tail = state.stored_log.log_index.last_entry_position
             if state.last_chunk_position != tail:
                 cut = StoreLogTruncation(tail)
-                state.apply_change(cut, encoder.add(encode_record_fields(JournalRecord(state.database, cut))))
+                state.apply_change(
+                    cut, encoder.add(encode_record_fields(JournalRecord(state.database_id, cut)))
+                )
             if state.is_discarded_as_corrupt and not state.is_discard_recorded:
-                encoder.add(encode_record_fields(JournalRecord(state.database, StoreLogDiscarded())))
+                encoder.add(encode_record_fields(JournalRecord(state.database_id, StoreLogDiscarded())))
 
-    def _get_or_create_log(self, database: str) -> RecoveredLog:
-        state = self.recovered_logs.get(database)
+    def _get_or_create_log(self, database_id: str) -> RecoveredLog:
+        state = self.recovered_logs.get(database_id)
         if state is None:
-            state = self.recovered_logs[database] = RecoveredLog(database)
+            state = self.recovered_logs[database_id] = RecoveredLog(database_id)
         return state
 
     def _discard_logs_as_corrupt(self, databases: Iterable[str]) -> None:
-        for database in databases:
-            self._get_or_create_log(database).discard_as_corrupt()
+        for database_id in databases:
+            self._get_or_create_log(database_id).discard_as_corrupt()
 
 
 def _next_segment_header(scanned: ScannedSegment, salt: bytes) -> SegmentHeader:
@@ -230,14 +235,16 @@ def _next_segment_header(scanned: ScannedSegment, salt: bytes) -> SegmentHeader:
     If no record of `scanned` was fsynced, the new segment takes its number and replaces it.
     """
     old = scanned.header
-    if old is not None and scanned.synced_offset == FIRST_RECORD_OFFSET:
-        return msgspec.structs.replace(old, salt=salt, synced_offset=FIRST_RECORD_OFFSET, database_count=0)
+    if old is not None and scanned.fsynced_offset == FIRST_RECORD_OFFSET:
+        return msgspec.structs.replace(
+            old, salt=salt, fsynced_offset=FIRST_RECORD_OFFSET, database_count_in_segment=0
+        )
     return SegmentHeader(
         scanned.segment_number + 1,
         salt,
         scanned.segment_number,
-        scanned.synced_offset,
-        scanned.database_count,
+        scanned.fsynced_offset,
+        scanned.database_count_in_segment,
     )
 
 
@@ -254,11 +261,11 @@ class ValidRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class InvalidByteRange(msgspec.Struct, frozen=True, gc=False):
-    """A range of a segment that is not a valid record. `database` is set if the record's header is valid."""
+    """A range of a segment that is not a valid record. `database_id` is set if the record's header is valid."""
 
     start_offset: int
     end_offset: int
-    database: str | None = None
+    database_id: str | None = None
 
 
 class ScannedSegment(msgspec.Struct, frozen=True):
@@ -266,16 +273,16 @@ class ScannedSegment(msgspec.Struct, frozen=True):
 
     Attributes:
         header: The segment header, or None if it is corrupt. No records are read in that case.
-        synced_offset: Everything before this offset was once fsynced.
-        database_count: The number of databases that have had records in the segment.
+        fsynced_offset: Everything before this offset was once fsynced.
+        database_count_in_segment: The number of databases that have had records in the segment.
         seen_database_ids: The databases named by the valid record headers.
     """
 
     segment_number: int
     header: SegmentHeader | None
     records_and_invalid_ranges: Sequence[ValidRecord | InvalidByteRange]
-    synced_offset: int
-    database_count: int
+    fsynced_offset: int
+    database_count_in_segment: int
     seen_database_ids: frozenset[str]
 
     @property
@@ -283,7 +290,7 @@ class ScannedSegment(msgspec.Struct, frozen=True):
         """The records that may not have been fsynced, up to the first invalid one."""
         tail: list[ValidRecord] = []
         for item in self.records_and_invalid_ranges:
-            if item.start_offset >= self.synced_offset:
+            if item.start_offset >= self.fsynced_offset:
                 if isinstance(item, InvalidByteRange):
                     break
                 tail.append(item)
@@ -296,7 +303,7 @@ class ScannedSegment(msgspec.Struct, frozen=True):
         They are the fsynced records, and those after them up to the first invalid one.
         """
         valid_unsynced_records = self.valid_unsynced_records
-        return valid_unsynced_records[-1].header.end_offset if valid_unsynced_records else self.synced_offset
+        return valid_unsynced_records[-1].header.end_offset if valid_unsynced_records else self.fsynced_offset
 
 
 def scan_segment(
@@ -354,11 +361,11 @@ def _build_scanned_segment(
 ) -> ScannedSegment:
     heads = [head for _, head in found if head is not None]
     synced = (
-        end if following else max((header.synced_offset, *(head.segment_fsynced_offset for head in heads)))
+        end if following else max((header.fsynced_offset, *(head.segment_fsynced_offset for head in heads)))
     )
-    counts = (header.database_count, *(head.database_count_in_segment for head in heads))
+    counts = (header.database_count_in_segment, *(head.database_count_in_segment for head in heads))
     databases = max(counts if following is None else (following.previous_segment_database_count, *counts))
-    seen = frozenset(head.database for head in heads if head.database)
+    seen = frozenset(head.database_id for head in heads if head.database_id)
     return ScannedSegment(header.number, header, [item for item, _ in found], synced, databases, seen)
 
 
@@ -383,7 +390,7 @@ def _verify_record(view: memoryview, head: RecordHeader, end: int) -> ValidRecor
     if head.end_offset <= min(end, len(view)) and zlib.crc32(payload) == head.payload_checksum:
         check_supported_format(head.kind, payload)
         return ValidRecord(head, payload)
-    return InvalidByteRange(head.start_offset, min(head.end_offset, end), head.database)
+    return InvalidByteRange(head.start_offset, min(head.end_offset, end), head.database_id)
 
 
 def _find_next_valid_header(data: bytes, view: memoryview, offset: int, salt: bytes, end: int) -> int:

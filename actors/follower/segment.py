@@ -52,8 +52,8 @@ class SegmentHeader(msgspec.Struct, frozen=True):
     previous_segment_number: int = 0
     previous_segment_end_offset: int = 0
     previous_segment_database_count: int = 0
-    synced_offset: int = FIRST_RECORD_OFFSET
-    database_count: int = 0
+    fsynced_offset: int = FIRST_RECORD_OFFSET
+    database_count_in_segment: int = 0
 
 
 def encode_header(header: SegmentHeader) -> bytes:
@@ -61,7 +61,7 @@ def encode_header(header: SegmentHeader) -> bytes:
     fixed = _HEADER_STRUCT.pack(
         _HEADER_MAGIC, _HEADER_VERSION, header.salt, header.number, header.previous_segment_number,
         header.previous_segment_end_offset,
-        header.previous_segment_database_count, header.synced_offset, header.database_count,
+        header.previous_segment_database_count, header.fsynced_offset, header.database_count_in_segment,
     )  # fmt: skip
     return (fixed + CHECKSUM_STRUCT.pack(zlib.crc32(fixed))).ljust(DISK_BLOCK_BYTES, b"\0") * 2
 
@@ -104,7 +104,7 @@ class WritableSegment:
     """The segment that is being written. Only one thread may use it.
 
     `end_of_records_needing_fsync` is the end offset of the last record that requires an fsync.
-    `synced_offset <= end_offset <= capacity_bytes` always holds, and there is always space for a sync mark after the
+    `fsynced_offset <= end_offset <= capacity_bytes` always holds, and there is always space for a sync mark after the
     last record.
     """
 
@@ -114,8 +114,8 @@ class WritableSegment:
         self._file_system, self._descriptor, self._database_ids = files, descriptor, databases
         self.header = header
         self.capacity_bytes = files.size(descriptor)
-        self.end_offset = self.synced_offset = self.end_of_records_needing_fsync = header.synced_offset
-        self._last_recorded_fsync_offset = self._durably_recorded_fsync_offset = header.synced_offset
+        self.end_offset = self.fsynced_offset = self.end_of_records_needing_fsync = header.fsynced_offset
+        self._last_recorded_fsync_offset = self._durably_recorded_fsync_offset = header.fsynced_offset
         self._zero_filled_end_offset = min(
             self.end_offset + JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes
         )
@@ -124,11 +124,11 @@ class WritableSegment:
     def needs_sync_mark(self) -> bool:
         """Whether some fsynced records lack a durable sync mark, a later record which proves that they were fsynced."""
         return (
-            min(self.end_of_records_needing_fsync, self.synced_offset) > self._durably_recorded_fsync_offset
+            min(self.end_of_records_needing_fsync, self.fsynced_offset) > self._durably_recorded_fsync_offset
         )
 
     @property
-    def database_count(self) -> int:
+    def database_count_in_segment(self) -> int:
         """The number of databases that have records in this segment."""
         return len(self._database_ids)
 
@@ -139,7 +139,7 @@ class WritableSegment:
     def append(self, records: Sequence[EncodedRecordFields]) -> list[JournalRecordLocation]:
         """Write records, which must fit, with one system call. After an error the segment must not be written to."""
         encoder = RecordEncoder(
-            self.header.number, self.header.salt, self.end_offset, self.synced_offset, self._database_ids
+            self.header.number, self.header.salt, self.end_offset, self.fsynced_offset, self._database_ids
         )
         locations = [encoder.add(one) for one in records]
         ahead = 0  # zeros to write after the records: none while the next records will overwrite zeros anyway
@@ -150,7 +150,7 @@ class WritableSegment:
             ahead = min(JOURNAL_ZERO_FILL_AHEAD_BYTES, self.capacity_bytes - encoder.end_offset)
         self._file_system.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), self.end_offset)
         self._zero_filled_end_offset = max(self._zero_filled_end_offset, encoder.end_offset + ahead)
-        self.end_offset, self._last_recorded_fsync_offset = encoder.end_offset, self.synced_offset
+        self.end_offset, self._last_recorded_fsync_offset = encoder.end_offset, self.fsynced_offset
         if any(one.kind not in RECORD_KINDS_WITHOUT_FSYNC for one in records):
             self.end_of_records_needing_fsync = self.end_offset
         return locations
@@ -158,7 +158,7 @@ class WritableSegment:
     def sync(self) -> None:
         """Make everything written durable. After an error the segment must not be written to."""
         self._file_system.fdatasync(self._descriptor)
-        self.synced_offset, self._durably_recorded_fsync_offset = (
+        self.fsynced_offset, self._durably_recorded_fsync_offset = (
             self.end_offset,
             self._last_recorded_fsync_offset,
         )
@@ -181,7 +181,7 @@ def create(
         try:
             _allocate_first_size_that_fits(files, descriptor, sizes)
             files.pwrite(descriptor, encode_header(header) + body, 0)
-            _write_zeros(files, descriptor, header.synced_offset)
+            _zero_fill_ahead_of_writes(files, descriptor, header.fsynced_offset)
             files.fdatasync(descriptor)
             files.rename(directory / _PREALLOCATED_FILE_NAME, segment_path(directory, header.number))
         except OSError:
@@ -215,7 +215,7 @@ def _allocate_first_size_that_fits(files: FileSystem, descriptor: int, sizes: Se
             return
 
 
-def _write_zeros(files: FileSystem, descriptor: int, end: int) -> None:
+def _zero_fill_ahead_of_writes(files: FileSystem, descriptor: int, end: int) -> None:
     """Zero-fill up to `JOURNAL_ZERO_FILL_AHEAD_BYTES` of a preallocated segment file, from the offset `end`.
 
     This speeds up later appends, because an fsync is slower for blocks that have never been written.

@@ -57,7 +57,7 @@ class FollowerMonitor:
                 names = {
                     member.follower
                     for replicator in replicators
-                    for member in replicator.core.followers_to_connect
+                    for member in replicator.state_machine.followers_to_connect
                 }
                 for name in sorted(self._heartbeats_by_follower.keys() - names):
                     self._heartbeats_by_follower.pop(name).close()
@@ -88,7 +88,10 @@ class _FollowerHeartbeat:
             on_down=lambda: None,
             handler=reject_all_requests,
         )
-        self._tasks = host.spawn(self._send_heartbeats()), host.spawn(self._run_log_repair_loop())
+        self._heartbeat_and_repair_tasks = (
+            host.spawn(self._send_heartbeats()),
+            host.spawn(self._run_log_repair_loop()),
+        )
 
     @property
     def is_silent(self) -> bool:
@@ -100,7 +103,7 @@ class _FollowerHeartbeat:
 
     def close(self) -> None:
         self._follower_link.close()
-        for task in self._tasks:
+        for task in self._heartbeat_and_repair_tasks:
             task.cancel()
 
     def _schedule_missing_log_check(self) -> None:
@@ -113,7 +116,7 @@ class _FollowerHeartbeat:
                 if self.is_silent:
                     self._schedule_missing_log_check()
                     for replicator in _iter_replicators_of_primaries(self._get_primaries):
-                        replicator.core.on_follower_responsive(self._follower_name)
+                        replicator.state_machine.on_follower_responsive(self._follower_name)
                         if self._is_presumed_dead:  # a failed replacement is no problem any more
                             replicator.request_membership_review()
                 self._last_response_at, self._missed_pings = boottime(), 0
@@ -121,7 +124,9 @@ class _FollowerHeartbeat:
                 self._missed_pings += 1
                 if self._missed_pings == MISSED_PINGS_UNTIL_SILENT:
                     for replicator in _iter_replicators_of_primaries(self._get_primaries):
-                        replicator.core.on_follower_silent(self._follower_name, self._last_response_at)
+                        replicator.state_machine.on_follower_silent(
+                            self._follower_name, self._last_response_at
+                        )
 
     async def _ping(self) -> bool:
         connection = self._follower_link.connection
@@ -157,19 +162,21 @@ class _FollowerHeartbeat:
         connection, dependents = self._follower_link.connection, self._replicators_using_follower()
         if connection is None or not dependents:
             return
-        request = m.CheckLogs(
+        request = m.FindMissingLogsRequest(
             "",
-            tuple((replicator.core.database_id, incarnation) for replicator, incarnation in dependents),
-            tuple(replicator.core.commit_position for replicator, _ in dependents),
+            tuple(
+                (replicator.state_machine.database_id, incarnation) for replicator, incarnation in dependents
+            ),
+            tuple(replicator.state_machine.commit_position for replicator, _ in dependents),
         )
         reply = await connection.call(request)
-        missing = set(reply.database_ids if isinstance(reply, m.MissingLogs) else ())
+        missing = set(reply.database_ids if isinstance(reply, m.FindMissingLogsReply) else ())
         for replicator, _ in dependents:
-            if replicator.is_idle:
-                replicator.core.on_follower_responsive(self._follower_name)
+            if replicator.is_heartbeat_timer_paused:
+                replicator.state_machine.on_follower_responsive(self._follower_name)
         for replicator, _ in dependents:
             if not self.is_silent and (
-                replicator.core.database_id in missing
+                replicator.state_machine.database_id in missing
                 or replicator.needs_to_contact_follower(self._follower_name)
             ):
                 replicator.resume_replication()
@@ -178,7 +185,7 @@ class _FollowerHeartbeat:
     async def _request_follower_replacement(self) -> None:
         for replicator, _ in self._replicators_using_follower():
             if self.is_silent:
-                replicator.core.on_follower_silent(self._follower_name, self._last_response_at)
+                replicator.state_machine.on_follower_silent(self._follower_name, self._last_response_at)
                 replicator.request_membership_review()
                 await asyncio.sleep(PAUSE_BETWEEN_LOG_REPAIRS_SECONDS)
 
@@ -190,8 +197,8 @@ class _FollowerHeartbeat:
         return [
             (replicator, member.incarnation)
             for replicator in _iter_replicators_of_primaries(self._get_primaries)
-            for member in replicator.core.followers_to_connect
-            if member.follower == self._follower_name and replicator.core.leader is not None
+            for member in replicator.state_machine.followers_to_connect
+            if member.follower == self._follower_name and replicator.state_machine.leader is not None
         ]
 
 

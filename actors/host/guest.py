@@ -7,7 +7,7 @@ import enum
 from collections.abc import Callable
 from pathlib import Path
 
-from raylite.actors.hosting import ProcessContext
+from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.primary.primary import Primary
@@ -19,8 +19,8 @@ from raylite.policies.system import PrimaryConfig
 PrimaryOrReplica = Primary | Replica
 
 
-class GuestState(enum.IntEnum):
-    """The lifecycle states of a hosted primary or replica, in order. A restart creates a new `Guest` object."""
+class HostedActorState(enum.IntEnum):
+    """The lifecycle states of a hosted primary or replica, in order. A restart creates a new `HostedActor` object."""
 
     WAITING_TO_START = enum.auto()
     """The guest is assigned to the host, and has not started."""
@@ -31,13 +31,13 @@ class GuestState(enum.IntEnum):
     """The guest has released its directory."""
 
 
-class Guest:
+class HostedActor:
     """A primary or replica that runs inside a host actor, from when the registry assigns it until it stops.
 
     Attributes:
         assignment_version: The version of the newest assignment that named this guest.
         consecutive_failures: How many times in a row the guest crashed or was fenced before this start.
-        service: The `Primary` or `Replica` object, while the guest is RUNNING or STOPPING.
+        primary_or_replica: The `Primary` or `Replica` object, while the guest is RUNNING or STOPPING.
         started_or_stopped_event: Set when the guest starts, or is stopped before it has started.
         stopped_event: Set in the state STOPPED.
     """
@@ -49,47 +49,47 @@ class Guest:
             version,
             failures,
         )
-        self.state = GuestState.WAITING_TO_START
-        self.service: PrimaryOrReplica | None = None
+        self.state = HostedActorState.WAITING_TO_START
+        self.primary_or_replica: PrimaryOrReplica | None = None
         self.started_at = 0.0
         self.started_or_stopped_event, self.stopped_event = asyncio.Event(), asyncio.Event()
 
     def start(
         self,
         host: ActorService,
-        hosting: ProcessContext,
-        ended: Callable[[Guest, BaseException | None], None],
+        hosting: SharedProcessResources,
+        ended: Callable[[HostedActor, BaseException | None], None],
     ) -> PrimaryOrReplica:
         """Create and start the primary or replica. `ended` is called if it crashes, or exits because it was fenced."""
-        environment = GuestEnvironment(host.environment, lambda error: ended(self, error))
+        environment = HostedActorEnvironment(host.environment, lambda error: ended(self, error))
         if isinstance(self.config, PrimaryConfig):
-            self.service = Primary(self.config, host.settings, environment, hosting)
+            self.primary_or_replica = Primary(self.config, host.settings, environment, hosting)
         else:
-            self.service = Replica(self.config, host.settings, environment, hosting)
-        self.service.query_responder.share_statistics_with_host_actor(host.query_responder)
-        self.state = GuestState.RUNNING
+            self.primary_or_replica = Replica(self.config, host.settings, environment, hosting)
+        self.primary_or_replica.query_responder.share_statistics_with_host_actor(host.query_responder)
+        self.state = HostedActorState.RUNNING
         self.started_or_stopped_event.set()
-        return self.service
+        return self.primary_or_replica
 
     def fence(self) -> None:
         """Stop serving at once. From here on the primary or replica has no effect on other actors."""
-        self.state = GuestState.STOPPING
+        self.state = HostedActorState.STOPPING
         self.started_or_stopped_event.set()
-        if self.service is not None:
-            self.service.fence()
+        if self.primary_or_replica is not None:
+            self.primary_or_replica.fence()
 
     async def stop(self) -> None:
         """Wait for the primary's or replica's threads, close its files and unlock its directory.
 
         Call `fence` first.
         """
-        if self.service is not None:
-            await self.service.stop()
-        self.state, self.service = GuestState.STOPPED, None
+        if self.primary_or_replica is not None:
+            await self.primary_or_replica.stop()
+        self.state, self.primary_or_replica = HostedActorState.STOPPED, None
         self.stopped_event.set()
 
 
-class GuestEnvironment:
+class HostedActorEnvironment:
     """The `ActorEnvironment` of a guest: a primary or replica that runs inside a shared host actor.
 
     A call that would end a dedicated actor's process stops only this guest. The host actor keeps running.
@@ -99,9 +99,9 @@ class GuestEnvironment:
         self._host_environment, self._on_guest_ended = host, ended
 
     @property
-    def peers(self) -> PeerActorClient:
+    def actor_client(self) -> PeerActorClient:
         """The client for calls to other actors, which all primaries and replicas in the host actor share."""
-        return self._host_environment.peers
+        return self._host_environment.actor_client
 
     def node_address(self) -> str:
         """Return the address at which other nodes reach this node."""
@@ -116,14 +116,14 @@ class GuestEnvironment:
     def start_logging_to_file(self, folder: Path, actor: str) -> None:
         """Do nothing, because a hosted primary or replica writes to its host actor's log file."""
 
-    def request_exit(self) -> None:
+    def request_actor_exit(self) -> None:
         """Stop this hosted primary or replica. The host actor keeps running."""
         self._on_guest_ended(None)
 
-    def exit(self) -> None:
+    def exit_actor_now(self) -> None:
         """Stop this hosted primary or replica. The host process does not exit."""
         self._on_guest_ended(None)
 
-    def crash(self, error: BaseException) -> None:
+    def crash_and_restart_actor(self, error: BaseException) -> None:
         """Stop this hosted primary or replica after a fault. It is fenced by the time this method returns."""
         self._on_guest_ended(error)

@@ -12,8 +12,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from raylite.actors.host.guest import Guest, GuestState, PrimaryOrReplica
-from raylite.actors.hosting import ProcessContext
+from raylite.actors.host.guest import HostedActor, HostedActorState, PrimaryOrReplica
+from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.platform import log, machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.service import ActorService
@@ -21,7 +21,7 @@ from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import (
-    HostAssignments,
+    HostActorAssignments,
     PrimaryOrReplicaConfig,
     primary_or_replica_name,
     registry_epoch_from_version,
@@ -47,7 +47,7 @@ RESTART_BACKOFF_RESET_SECONDS: Final = 60.0
 """Run time after which a guest's earlier failures no longer lengthen its restart delay."""
 
 
-class GuestSupervisor:
+class HostedActorSupervisor:
     """Starts and stops the guests of one host actor: the primaries and replicas that run inside it.
 
     Call all methods on the event loop. At most one guest of each name is open at a time, because SQLite
@@ -60,18 +60,22 @@ class GuestSupervisor:
     """
 
     def __init__(
-        self, host: ActorService, hosting: ProcessContext, needs_registry: Callable[[], None]
+        self, host: ActorService, hosting: SharedProcessResources, needs_registry: Callable[[], None]
     ) -> None:
-        self._host_actor, self._process_context, self._notify_registry = host, hosting, needs_registry
-        self._assigned_guests: dict[str, Guest] = {}
-        self._stopping_guests: dict[str, Guest] = {}
+        self._host_actor, self._process_context, self._trigger_report_to_registry = (
+            host,
+            hosting,
+            needs_registry,
+        )
+        self._assigned_guests: dict[str, HostedActor] = {}
+        self._stopping_guests: dict[str, HostedActor] = {}
         self._closed_guest_assignment_versions: OrderedDict[str, int] = OrderedDict()
         self._ignore_assignments_through_version = 0
-        self._priority_start_queue: dict[Guest, None] = {}
-        self._background_start_queue: dict[Guest, None] = {}
-        self._opening_guests: set[Guest] = set()
-        self._restart_request_ids_by_guest: dict[Guest, int] = {}
-        self._stop_tasks: set[asyncio.Task[None]] = set()
+        self._priority_start_queue: dict[HostedActor, None] = {}
+        self._background_start_queue: dict[HostedActor, None] = {}
+        self._opening_guests: set[HostedActor] = set()
+        self._restart_request_ids_by_guest: dict[HostedActor, int] = {}
+        self._guest_stop_tasks: set[asyncio.Task[None]] = set()
         self._assignments_request_count = self.pending_assignments_request_id = 1
         self.guest_names_stuck_stopping: dict[str, None] = {}
         self.stopped_guest_count = 0
@@ -82,17 +86,21 @@ class GuestSupervisor:
     def running_guests(self) -> Iterator[PrimaryOrReplica]:
         """Yield each `Primary` and `Replica` that is running in this host actor."""
         for guest in [*self._assigned_guests.values()]:
-            if guest.state is GuestState.RUNNING and guest.service is not None:
-                yield guest.service
+            if guest.state is HostedActorState.RUNNING and guest.primary_or_replica is not None:
+                yield guest.primary_or_replica
 
     def find_running_guest(self, name: str) -> PrimaryOrReplica | None:
         """Return the named primary or replica if it is running. If it is queued to start, give it priority."""
         guest = self._assigned_guests.get(name)
-        if guest is not None and guest.state is GuestState.WAITING_TO_START:
+        if guest is not None and guest.state is HostedActorState.WAITING_TO_START:
             self._background_start_queue.pop(guest, None)
             self._priority_start_queue[guest] = None
             self._start_waiting_guests()
-        return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
+        return (
+            guest.primary_or_replica
+            if guest is not None and guest.state is HostedActorState.RUNNING
+            else None
+        )
 
     async def wait_for_running_guest(self, name: str) -> PrimaryOrReplica | None:
         """Return the named primary or replica, or None if it is not running in this host actor.
@@ -108,7 +116,7 @@ class GuestSupervisor:
 
     # Assignments
 
-    async def apply_assignments(self, change: HostAssignments) -> None:
+    async def apply_assignments(self, change: HostActorAssignments) -> None:
         """Start and stop hosted primaries and replicas as the registry says, and wait for the stops to finish.
 
         Raises `Unreachable` if one does not stop within `STUCK_SECONDS`.
@@ -124,7 +132,7 @@ class GuestSupervisor:
                 except TimeoutError:
                     raise Unreachable(name, "a statement of the database cannot be stopped") from None
 
-    def _open_and_close_guests(self, change: HostAssignments) -> None:
+    def _open_and_close_guests(self, change: HostActorAssignments) -> None:
         wanted = {primary_or_replica_name(config): config for config in change.actors_to_open}
         unwanted = (
             [name for name in self._assigned_guests if name not in wanted] if change.is_complete_list else ()
@@ -158,19 +166,19 @@ class GuestSupervisor:
                 self._closed_guest_assignment_versions.popitem(last=False)[1],
             )
 
-    def _assign_guest(self, name: str, config: PrimaryOrReplicaConfig, change: HostAssignments) -> None:
+    def _assign_guest(self, name: str, config: PrimaryOrReplicaConfig, change: HostActorAssignments) -> None:
         known, failures = self._assigned_guests.get(name), 0
         if known is not None and known.config.database_id == config.database_id:
             if not self._needs_restart(known, change):
                 known.assignment_version = change.version
-                if known.state is GuestState.WAITING_TO_START:
+                if known.state is HostedActorState.WAITING_TO_START:
                     known.config = config
                 return
             failures = known.consecutive_failures
         if known is not None:
             self._stop_guest(known)
         self._closed_guest_assignment_versions.pop(name, None)
-        guest = self._assigned_guests[name] = Guest(config, change.version, failures)
+        guest = self._assigned_guests[name] = HostedActor(config, change.version, failures)
         if change.is_complete_list:
             (self._background_start_queue if known is None else self._priority_start_queue)[guest] = None
         elif name in self._stopping_guests:
@@ -178,11 +186,13 @@ class GuestSupervisor:
         else:  # the registry limits how many databases wake at a time
             self._start_guest(guest)
 
-    def _needs_restart(self, guest: Guest, change: HostAssignments) -> bool:
+    def _needs_restart(self, guest: HostedActor, change: HostActorAssignments) -> bool:
         # A primary stops serving for its hibernation. Only a message about this very guest revokes that, or a new
         # registry, because the one that began the hibernation can no longer commit it.
         is_quiesced = (
-            guest.state is GuestState.RUNNING and guest.service is not None and guest.service.is_fenced
+            guest.state is HostedActorState.RUNNING
+            and guest.primary_or_replica is not None
+            and guest.primary_or_replica.is_fenced
         )
         if is_quiesced and registry_epoch_from_version(change.version) > registry_epoch_from_version(
             guest.assignment_version
@@ -193,14 +203,14 @@ class GuestSupervisor:
         ):  # only a list that was read after the guest ended says that it still belongs here
             return 0 < self._restart_request_ids_by_guest.get(guest, 0) <= change.full_list_request_id
         return guest in self._restart_request_ids_by_guest or (
-            guest.service is not None and guest.service.is_fenced
+            guest.primary_or_replica is not None and guest.primary_or_replica.is_fenced
         )
 
     def _request_all_assignments(self) -> int:
         self._assignments_request_count = self.pending_assignments_request_id = (
             self._assignments_request_count + 1
         )
-        self._notify_registry()
+        self._trigger_report_to_registry()
         return self.pending_assignments_request_id
 
     # Starting
@@ -217,7 +227,7 @@ class GuestSupervisor:
                 del queue[guest]
                 self._start_guest(guest)
 
-    def _start_guest(self, guest: Guest) -> None:
+    def _start_guest(self, guest: HostedActor) -> None:
         guest.started_at = boottime()
         self._opening_guests.add(guest)
         self._host_actor.spawn(
@@ -226,21 +236,21 @@ class GuestSupervisor:
             )
         )
 
-    async def _wait_until_guest_is_open(self, guest: Guest, service: PrimaryOrReplica) -> None:
+    async def _wait_until_guest_is_open(self, guest: HostedActor, service: PrimaryOrReplica) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(MAX_START_SLOT_HOLD_SECONDS):
-                await service.up()
+                await service.wait_until_started()
         self._opening_guests.discard(guest)
         self._start_waiting_guests()
 
     # Stopping
 
-    def _on_guest_ended(self, guest: Guest, error: BaseException | None) -> None:
+    def _on_guest_ended(self, guest: HostedActor, error: BaseException | None) -> None:
         """Stop a hosted primary or replica that crashed or exited, and later ask the registry to restart it.
 
         Ignores a late call from an earlier instance with the same name.
         """
-        if guest.state is not GuestState.RUNNING:
+        if guest.state is not HostedActorState.RUNNING:
             return
         if error is not None:
             log.log_guest_failure(guest.name, error)
@@ -251,32 +261,32 @@ class GuestSupervisor:
         guest.consecutive_failures += 1
         self._host_actor.spawn(self._request_restart(guest, delay))
 
-    async def _request_restart(self, guest: Guest, delay: float) -> None:
+    async def _request_restart(self, guest: HostedActor, delay: float) -> None:
         await guest.stopped_event.wait()
         await asyncio.sleep(delay)
         if self._assigned_guests.get(guest.name) is guest:
             self._restart_request_ids_by_guest[guest] = self._request_all_assignments()
 
-    def _stop_guest(self, guest: Guest) -> None:
+    def _stop_guest(self, guest: HostedActor) -> None:
         for queue in (
             self._priority_start_queue,
             self._background_start_queue,
             self._restart_request_ids_by_guest,
         ):
             queue.pop(guest, None)
-        if guest.state >= GuestState.STOPPING:
+        if guest.state >= HostedActorState.STOPPING:
             return
-        if guest.state is GuestState.RUNNING:
+        if guest.state is HostedActorState.RUNNING:
             self._stopping_guests[guest.name] = guest
         try:
             guest.fence()
         except Exception as error:  # noqa: BLE001 - a service that may still respond must not outlive this call
-            self._host_actor.environment.crash(error)
+            self._host_actor.environment.crash_and_restart_actor(error)
         task = asyncio.get_running_loop().create_task(self._finish_stopping_guest(guest))
-        self._stop_tasks.add(task)
-        task.add_done_callback(self._stop_tasks.discard)
+        self._guest_stop_tasks.add(task)
+        task.add_done_callback(self._guest_stop_tasks.discard)
 
-    async def _finish_stopping_guest(self, guest: Guest) -> None:
+    async def _finish_stopping_guest(self, guest: HostedActor) -> None:
         overdue = asyncio.get_running_loop().call_later(
             limits.STUCK_SECONDS, self._report_guest_stuck_stopping, guest
         )
@@ -285,7 +295,7 @@ class GuestSupervisor:
         except Error:  # a thread still uses the files, so the directory stays locked
             self._report_guest_stuck_stopping(guest)
         except Exception as error:  # noqa: BLE001 - a bug has left the files in an unknown state
-            self._host_actor.environment.crash(error)
+            self._host_actor.environment.crash_and_restart_actor(error)
         else:
             self.stopped_guest_count += 1
             if self._stopping_guests.get(guest.name) is guest:
@@ -295,9 +305,9 @@ class GuestSupervisor:
         finally:
             overdue.cancel()
 
-    def _report_guest_stuck_stopping(self, guest: Guest) -> None:
+    def _report_guest_stuck_stopping(self, guest: HostedActor) -> None:
         self.guest_names_stuck_stopping[guest.name] = None
-        self._notify_registry()
+        self._trigger_report_to_registry()
 
     def fence(self) -> None:
         """Make every hosted primary and replica stop serving at once, and ignore the registry's later assignments."""
@@ -311,5 +321,5 @@ class GuestSupervisor:
         One whose SQL statement cannot be interrupted keeps the lock on its directory.
         """
         self.fence()
-        if self._stop_tasks:
-            await asyncio.wait(self._stop_tasks, timeout=limits.DATABASE_CLOSE_TIMEOUT_SECONDS)
+        if self._guest_stop_tasks:
+            await asyncio.wait(self._guest_stop_tasks, timeout=limits.DATABASE_CLOSE_TIMEOUT_SECONDS)

@@ -11,17 +11,22 @@ from typing import Final
 import msgspec
 
 from raylite.actors.host.followers import FollowerMonitor
-from raylite.actors.host.guests import GuestSupervisor
+from raylite.actors.host.guests import HostedActorSupervisor
 from raylite.actors.host.load import GuestActivitySampler, GuestPositionReporter
 from raylite.actors.host.monitor import GuestStatusMonitor
 from raylite.actors.host.uploads import flush_primaries_to_cold_storage
-from raylite.actors.hosting import ProcessContext
+from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.platform import machine, threads
 from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.primary import Primary
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
-from raylite.policies.hosting import GuestBookmarks, GuestMissing, HostAssignments, HostReport
+from raylite.policies.hosting import (
+    ActorNotHostedReply,
+    HostActorAssignments,
+    HostActorLoadReport,
+    HostedActorBookmarkChanges,
+)
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.policies.system import Settings
 
@@ -55,14 +60,16 @@ class Host(ActorService):
         descriptors = (
             descriptors or machine.current_machine.file_descriptor_limit() - _RESERVED_FILE_DESCRIPTORS
         )
-        self._max_guests = max(
+        self._max_hosted_actors = max(
             1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST)
         )
-        self._process_context = ProcessContext.for_host(self)
+        self._process_context = SharedProcessResources.for_host(self)
         self._registry_report_due_event = asyncio.Event()
-        self.guests = GuestSupervisor(self, self._process_context, self._registry_report_due_event.set)
+        self.guest_supervisor = HostedActorSupervisor(
+            self, self._process_context, self._registry_report_due_event.set
+        )
         self._follower_monitor = FollowerMonitor(self, self._running_primaries)
-        self._load_sampler, self._guest_bookmark_reporter, self._guest_status_monitor = (
+        self._guest_activity_sampler, self._guest_bookmark_reporter, self._guest_status_monitor = (
             GuestActivitySampler(),
             GuestPositionReporter(),
             GuestStatusMonitor(),
@@ -72,14 +79,14 @@ class Host(ActorService):
         self.spawn(self._refresh_statuses_periodically())
         self.spawn(self._release_memory_periodically())
 
-    async def assign(self, change: HostAssignments) -> None:
+    async def apply_guest_assignments(self, change: HostActorAssignments) -> None:
         """Start and stop hosted primaries and replicas as the registry says.
 
         Returns once those that were closed have unlocked their directories.
         """
-        await self.guests.apply_assignments(change)
+        await self.guest_supervisor.apply_assignments(change)
 
-    async def report(self, seconds: float, kept: Collection[str] = ()) -> HostReport:
+    async def report(self, seconds: float, kept: Collection[str] = ()) -> HostActorLoadReport:
         """Return this host actor's load and health to the registry, as a long poll of at most `seconds`.
 
         It returns early if the host actor needs its assignments again, or cannot stop a primary or replica.
@@ -91,35 +98,39 @@ class Host(ActorService):
             async with asyncio.timeout(seconds):
                 await self._registry_report_due_event.wait()
         self._registry_report_due_event.clear()
-        guests = self.guests
-        idle, busy = self._load_sampler.sample(guests.running_guests(), frozenset(kept))
-        return HostReport(
+        guest_supervisor = self.guest_supervisor
+        idle, busy = self._guest_activity_sampler.rank_idle_and_busy_guests(
+            guest_supervisor.running_guests(), frozenset(kept)
+        )
+        return HostActorLoadReport(
             self._max_guests_within_memory_budget(),
-            guests.pending_assignments_request_id,
-            tuple(guests.guest_names_stuck_stopping),
+            guest_supervisor.pending_assignments_request_id,
+            tuple(guest_supervisor.guest_names_stuck_stopping),
             idle,
             busy,
             self._follower_monitor.silent_followers,
         )
 
-    async def changed_bookmarks(self, source: str, version: int) -> GuestBookmarks:
+    async def poll_changed_log_positions(self, source: str, version: int) -> HostedActorBookmarkChanges:
         """Return the log positions of hosted primaries and replicas that changed since the caller's last call.
 
         `source` and `version` come from the response to that call.
         """
-        return self._guest_bookmark_reporter.changes_since(source, version, self.guests.running_guests())
+        return self._guest_bookmark_reporter.log_positions_changed_since(
+            source, version, self.guest_supervisor.running_guests()
+        )
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
         """Call a method of the named hosted primary or replica, as Ray would call it on a dedicated actor.
 
-        Returns `GuestMissing` if it does not run in this host actor.
+        Returns `ActorNotHostedReply` if it does not run in this host actor.
         """
-        service = await self.guests.wait_for_running_guest(actor)
-        return GuestMissing() if service is None else await getattr(service, method)(*arguments)
+        service = await self.guest_supervisor.wait_for_running_guest(actor)
+        return ActorNotHostedReply() if service is None else await getattr(service, method)(*arguments)
 
     def find_hosted_actor(self, actor: str) -> ActorService | None:
         """Return the running primary or replica with this name, or None."""
-        return self.guests.find_running_guest(actor)
+        return self.guest_supervisor.find_running_guest(actor)
 
     async def status(self) -> ActorStatus:
         """Return this host actor's status, with the totals and problems of its primaries and replicas."""
@@ -129,8 +140,8 @@ class Host(ActorService):
             self.region,
             os.getpid(),
             "serving",
-            databases=len(self.guests),
-            capacity=self._max_guests,
+            databases=len(self.guest_supervisor),
+            capacity=self._max_hosted_actors,
             problems=self.listen_port_errors(),
             work=msgspec.structs.replace(self.query_responder.overall_query_statistics),
         )
@@ -142,14 +153,18 @@ class Host(ActorService):
         Those of the databases in `names` are always included.
         """
         return await self._guest_status_monitor.busiest_guest_statuses(
-            self.guests.running_guests(), pattern, names
+            self.guest_supervisor.running_guests(), pattern, names
         )
 
-    async def queries(self) -> list[QueryInFlight]:
+    async def list_running_queries(self) -> list[QueryInFlight]:
         """Return the queries in progress on all hosted primaries and replicas."""
-        return [query for guest in self.guests.running_guests() for query in await guest.queries()]
+        return [
+            query
+            for guest in self.guest_supervisor.running_guests()
+            for query in await guest.list_running_queries()
+        ]
 
-    async def flush(self) -> dict[str, str]:
+    async def flush_to_cold_storage(self) -> dict[str, str]:
         """Upload the committed writes of all running primaries to cold storage.
 
         Returns the reason for each failure, by the primary's name.
@@ -158,7 +173,7 @@ class Host(ActorService):
 
     def fence(self) -> None:
         """Make this host actor and all its primaries and replicas stop serving at once."""
-        self.guests.fence()
+        self.guest_supervisor.fence()
         super().fence()
 
     async def stop(self) -> None:
@@ -166,7 +181,7 @@ class Host(ActorService):
 
         In this order, the primaries can still release their leases.
         """
-        await self.guests.stop()
+        await self.guest_supervisor.stop()
         await super().stop()
         await self._process_context.stop()
 
@@ -175,20 +190,26 @@ class Host(ActorService):
 
         The number is reduced while their buffers exceed the memory budget, so that idle ones hibernate.
         """
-        buffer_bytes = sum(one.memory_bytes for one in self.guests.running_guests())
+        buffer_bytes = sum(one.memory_bytes for one in self.guest_supervisor.running_guests())
         if buffer_bytes <= TOTAL_GUEST_BUFFER_BUDGET_BYTES:
-            return self._max_guests
+            return self._max_hosted_actors
         return max(
-            1, min(self._max_guests, len(self.guests) * TOTAL_GUEST_BUFFER_BUDGET_BYTES // buffer_bytes)
+            1,
+            min(
+                self._max_hosted_actors,
+                len(self.guest_supervisor) * TOTAL_GUEST_BUFFER_BUDGET_BYTES // buffer_bytes,
+            ),
         )
 
     def _running_primaries(self) -> Iterator[Primary]:
-        return (one for one in self.guests.running_guests() if isinstance(one, Primary))
+        return (one for one in self.guest_supervisor.running_guests() if isinstance(one, Primary))
 
     async def _refresh_statuses_periodically(self) -> None:
         while True:
             await asyncio.sleep(limits.METRICS_SECONDS)
-            await self._guest_status_monitor.refresh_due_guest_statuses(self.guests.running_guests())
+            await self._guest_status_monitor.refresh_due_guest_statuses(
+                self.guest_supervisor.running_guests()
+            )
 
     async def _release_memory_periodically(self) -> None:
         """Periodically return the memory of stopped primaries and replicas to the operating system.
@@ -199,6 +220,6 @@ class Host(ActorService):
         closed = 0
         while True:
             await asyncio.sleep(_MEMORY_RELEASE_INTERVAL_SECONDS)
-            if closed != self.guests.stopped_guest_count:
-                closed = self.guests.stopped_guest_count
+            if closed != self.guest_supervisor.stopped_guest_count:
+                closed = self.guest_supervisor.stopped_guest_count
                 await threads.run_in_thread(machine.current_machine.release_free_heap_pages)

@@ -10,12 +10,12 @@ from typing import Final
 from raylite.actors.host.guest import PrimaryOrReplica
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.hosting import GuestBookmarks
+from raylite.policies.hosting import HostedActorBookmarkChanges
 
 MAX_REPORTED_IDLE_GUESTS: Final = 64
-"""The most idle guests that a host lists in `HostReport.idle_actors`."""
+"""The most idle guests that a host lists in `HostActorLoadReport.longest_idle_actors_and_seconds`."""
 MAX_REPORTED_BUSY_GUESTS: Final = 8
-"""The most busy guests that a host lists in `HostReport.busy_actors`."""
+"""The most busy guests that a host lists in `HostActorLoadReport.busiest_actor_query_rates`."""
 _MIN_QUERY_RATE_WINDOW_SECONDS: Final = 0.5
 """The shortest period over which a guest's queries per second are measured."""
 
@@ -31,7 +31,7 @@ class GuestActivitySampler:
         self._query_counts_at_last_sample: dict[str, int] = {}
         self._busiest_guests: GuestActivityRanking = ()
 
-    def sample(
+    def rank_idle_and_busy_guests(
         self, services: Iterable[PrimaryOrReplica], kept: Container[str]
     ) -> tuple[GuestActivityRanking, GuestActivityRanking]:
         """Return two rankings of the hosted primaries and replicas: by idle seconds, and by queries per second.
@@ -74,26 +74,28 @@ class GuestPositionReporter:
 
     def __init__(self) -> None:
         self._reporter_id, self._report_version = token_hex(8), 0
-        self._reported_positions: dict[str, Bookmark | None] = {}
+        self._last_reported_log_positions: dict[str, Bookmark | None] = {}
 
-    def changes_since(
+    def log_positions_changed_since(
         self, source: str, version: int, services: Iterable[PrimaryOrReplica]
-    ) -> GuestBookmarks:
+    ) -> HostedActorBookmarkChanges:
         """Return the log positions of hosted primaries and replicas that changed since the previous response.
 
         The caller copies `source` (this reporter's id) and `version` from that response. If either does not
         match, all positions are returned.
         """
         before = (
-            self._reported_positions if (source, version) == (self._reporter_id, self._report_version) else {}
+            self._last_reported_log_positions
+            if (source, version) == (self._reporter_id, self._report_version)
+            else {}
         )
-        now = self._reported_positions = {one.name: one.position for one in services}
+        now = self._last_reported_log_positions = {one.name: one.position for one in services}
         changed = {
             name: str(position or "")
             for name, position in now.items()
             if name not in before or before[name] is not position
         }
         self._report_version += 1
-        return GuestBookmarks(
+        return HostedActorBookmarkChanges(
             self._reporter_id, self._report_version, dict.fromkeys(before.keys() - now.keys(), "") | changed
         )

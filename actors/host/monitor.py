@@ -139,7 +139,7 @@ class GuestStatusMonitor:
                 self._max_replica_lag_ms = max(self._max_replica_lag_ms, status.lag_ms or 0.0)
             if one not in self._just_started_guests:
                 for event in log.status_change_events(_EMPTY_STATUS if one in new else before, status):
-                    log.write_event(event)
+                    log.write_log_event(event)
 
 
 async def _copy_guest_status(guest: PrimaryOrReplica) -> ActorStatus:

@@ -27,7 +27,7 @@ async def flush_primaries_to_cold_storage(primaries: Iterable[Primary]) -> dict[
         while waiting:
             primary = waiting.pop()
             try:
-                await primary.flush()
+                await primary.flush_to_cold_storage()
             except Error as error:
                 failures[primary.name] = error.summary
             else:

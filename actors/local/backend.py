@@ -24,13 +24,13 @@ class InProcessBackend:
 
     def __init__(self, path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> None:
         self.data_directory, self._run_coroutine = path, run
-        self.system = LocalSystem(path)
-        self.peers = PeerActorClient(self.system.call_top_level_actor)
+        self.local_system = LocalSystem(path)
+        self.actor_client = PeerActorClient(self.local_system.call_top_level_actor)
 
     def start(self, overrides: Mapping[str, Any]) -> Settings:
         """Start the system, and return the settings for its clients."""
         settings: Settings = self._run_coroutine(
-            self.system.start(overrides), limits.ACTOR_START_TIMEOUT_SECONDS
+            self.local_system.start(overrides), limits.ACTOR_START_TIMEOUT_SECONDS
         )
         # A directory that does not exist makes clients query the replicas instead of reading their files.
         return msgspec.structs.replace(settings, data_dir=str(self.data_directory / "elsewhere"))
@@ -41,4 +41,4 @@ class InProcessBackend:
 
     def close(self) -> None:
         """Stop all actors, and unlock the data directory."""
-        self._run_coroutine(self.system.stop(), limits.ACTOR_START_TIMEOUT_SECONDS)
+        self._run_coroutine(self.local_system.stop(), limits.ACTOR_START_TIMEOUT_SECONDS)

@@ -19,11 +19,11 @@ from raylite.actors.host.host import Host
 from raylite.actors.local.restarts import RestartScheduler
 from raylite.actors.platform import machine
 from raylite.actors.ports.actors import (
-    HostMethods,
-    InternalRegistryMethods,
+    HostActorMethods,
     PrimaryMethods,
     RegistryMethods,
-    RoutingMethods,
+    RegistryMethodsForActors,
+    RoutingActorMethods,
 )
 from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.actors.ports.peers import PeerActorClient
@@ -40,7 +40,11 @@ from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import ActorService
 from raylite.actors.startup import data_format
 from raylite.actors.startup.cold_location import claim_cold_storage
-from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
+from raylite.actors.startup.configs import (
+    registry_primary_config,
+    relative_follower_directory,
+    replica_config,
+)
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.startup.machine_check import check_local_ports_and_disk
 from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
@@ -61,14 +65,14 @@ from raylite.policies.system import (
     PrimaryConfig,
     Settings,
     SystemRecord,
-    follower_name,
-    primary_name,
-    replica_name,
+    follower_actor_name,
+    primary_actor_name,
+    replica_actor_name,
 )
 
 ActorInterfaceT = TypeVar("ActorInterfaceT")
 
-LOCAL_NODE = "local"
+LOCAL_NODE_ID = "local"
 """The id of a local system's only node, and the name of its region."""
 _LOOPBACK_ADDRESS = "127.0.0.1"
 
@@ -79,8 +83,11 @@ class LocalSystem:
     Other event loops may call the actors too.
     """
 
-    def __init__(self, path: Path) -> None:
-        self.path, self._data_directory = path, DataDirectory(path)
+    def __init__(self, data_directory_path: Path) -> None:
+        self.data_directory_path, self._data_directory = (
+            data_directory_path,
+            DataDirectory(data_directory_path),
+        )
         self._actor_factories: dict[str, Callable[[_LocalActorEnvironment], Any]] = {}
         self._actor_environments: dict[str, _LocalActorEnvironment] = {}
         self._actors_by_name: dict[str, Any] = {}
@@ -100,7 +107,7 @@ class LocalSystem:
         config_with_overrides(
             overrides, self._data_directory.read_config()
         )  # fail before anything is changed
-        record = self._data_directory.ensure_system_record((self._data_directory.read_contents(),))
+        record = self._data_directory.ensure_installation_identity((self._data_directory.read_contents(),))
         key, cold = (
             derive_auth_key(record.secret.encode(), record.system_id),
             claim_cold_storage(self._data_directory, record, ""),
@@ -113,14 +120,14 @@ class LocalSystem:
             key,
             regions,
             False,
-            (LOCAL_NODE,),
+            (LOCAL_NODE_ID,),
             cold,
             0.0,
             retention,
             self._data_directory.update_config(overrides),
         )
         await asyncio.to_thread(check_local_ports_and_disk, settings, _LOOPBACK_ADDRESS)
-        names = [follower_name(number) for number in range(limits.FOLLOWERS)]
+        names = [follower_actor_name(number) for number in range(limits.FOLLOWERS)]
         for name in names:
             self._start_follower(name, settings)
         await asyncio.gather(
@@ -133,14 +140,14 @@ class LocalSystem:
         base = log_start_after_recovery(record.rebuilt, members) if record.rebuilt else None
         answers = [
             await self._call_follower(
-                one.follower, m.Bootstrap(record.registry_id, one.incarnation, members, base)
+                one.follower, m.BootstrapLogRequest(record.registry_id, one.incarnation, members, base)
             )
             for one in members.current
         ]
         data_format.check_followers_support_format(answers)
-        sites = tuple(FollowerLocation(name, LOCAL_NODE, LOCAL_NODE) for name in names)
+        sites = tuple(FollowerLocation(name, LOCAL_NODE_ID, LOCAL_NODE_ID) for name in names)
         cluster = _LocalCluster(self, settings)
-        config = registry_config(record.registry_id, members, LOCAL_NODE)
+        config = registry_primary_config(record.registry_id, members, LOCAL_NODE_ID)
         self.start_routing_actor()
         self.start_actor(
             REGISTRY_ACTOR_NAME,
@@ -154,14 +161,16 @@ class LocalSystem:
     def _start_follower(self, name: str, settings: Settings) -> None:
         self.start_actor(
             name,
-            lambda environment: Follower(name, LOCAL_NODE, follower_directory(name), settings, environment),
+            lambda environment: Follower(
+                name, LOCAL_NODE_ID, relative_follower_directory(name), settings, environment
+            ),
         )
 
     async def _create_registry_membership(self, record: SystemRecord, names: Sequence[str]) -> Members:
-        joined = [await self._call_follower(name, m.Join(record.registry_id)) for name in names]
+        joined = [await self._call_follower(name, m.CreateLogRequest(record.registry_id)) for name in names]
         named = zip(names, joined, strict=True)
         members = Members(
-            tuple(Member(name, one.incarnation) for name, one in named if isinstance(one, m.Joined))
+            tuple(Member(name, one.incarnation) for name, one in named if isinstance(one, m.CreateLogReply))
         )
         self._data_directory.store_initial_registry_followers(members)
         return members
@@ -298,11 +307,14 @@ class LocalSystem:
 
 
 class _LocalActorEnvironment:
-    """Implements `ActorEnvironment` and `RoutingEnvironment` without Ray. Each start of an actor gets a new one."""
+    """Implements `ActorEnvironment` and `RoutingActorEnvironment` without Ray.
+
+    Each start of an actor gets a new one.
+    """
 
     def __init__(self, system: LocalSystem, name: str) -> None:
         self._system, self._actor_name = system, name
-        self.peers = PeerActorClient(system.call_top_level_actor)
+        self.actor_client = PeerActorClient(system.call_top_level_actor)
 
     def node_address(self) -> str:
         return _LOOPBACK_ADDRESS
@@ -316,13 +328,13 @@ class _LocalActorEnvironment:
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Do nothing, because metrics are exported through Ray, which a local system does not use."""
 
-    def request_exit(self) -> None:
+    def request_actor_exit(self) -> None:
         self._system.stop_actor_if_same_instance(self._actor_name, self)
 
-    def exit(self) -> None:
+    def exit_actor_now(self) -> None:
         self._system.stop_actor_if_same_instance(self._actor_name, self)
 
-    def crash(self, error: BaseException) -> None:
+    def crash_and_restart_actor(self, error: BaseException) -> None:
         self._system.crash_and_restart_actor(self._actor_name, self, error)
 
     async def replace_registry(self, node: str) -> None:
@@ -371,7 +383,8 @@ class _LocalCluster:
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
     ) -> None:
         self._system.start_actor(
-            primary_name(config.database), lambda environment: Primary(config, self._settings, environment)
+            primary_actor_name(config.database),
+            lambda environment: Primary(config, self._settings, environment),
         )
 
     async def start_replica(
@@ -379,19 +392,19 @@ class _LocalCluster:
     ) -> None:
         config = replica_config(entry, region)
         self._system.start_actor(
-            replica_name(entry.name, region),
+            replica_actor_name(entry.name, region),
             lambda environment: Replica(config, self._settings, environment),
         )
 
     async def kill_actor(self, actor: str) -> None:
         await self._system.stop_actor(actor)
 
-    async def dedicated_actor_names(self) -> Sequence[str]:
+    async def own_process_database_actor_names(self) -> Sequence[str]:
         return self._system.primary_and_replica_names
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
         return (
-            ActorProcessState(LOCAL_NODE, pid=os.getpid())
+            ActorProcessState(LOCAL_NODE_ID, pid=os.getpid())
             if self._system.is_actor_running(actor)
             else ActorProcessState()
         )
@@ -402,14 +415,14 @@ class _LocalCluster:
     async def routing_table_version(self) -> int:
         return await self.actor_proxy(
             Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-        ).published()
+        ).routing_table_version()
 
     async def replace_routing_actor(self) -> None:
         await self.kill_actor(ROUTING_ACTOR_NAME)
         self._system.start_routing_actor()
 
-    async def nodes(self) -> list[Node]:
-        return [Node(LOCAL_NODE, LOCAL_NODE)]
+    async def live_nodes(self) -> list[Node]:
+        return [Node(LOCAL_NODE_ID, LOCAL_NODE_ID)]
 
     async def draining_nodes(self) -> Mapping[str, bool]:
         return {}
@@ -446,5 +459,7 @@ if TYPE_CHECKING:  # calls by name rely on each actor class implementing its int
 
     def _interfaces(
         registry: Registry, primary: Primary, host: Host, routing: Routing
-    ) -> tuple[RegistryMethods, InternalRegistryMethods, PrimaryMethods, HostMethods, RoutingMethods]:
+    ) -> tuple[
+        RegistryMethods, RegistryMethodsForActors, PrimaryMethods, HostActorMethods, RoutingActorMethods
+    ]:
         return registry, registry, primary, host, routing

@@ -10,7 +10,7 @@ cancelled_query_numbers: Final[dict[int, None]] = {}
 """The numbers of recently cancelled queries, oldest first."""
 
 
-def cancel(number: int) -> None:
+def cancel_query_by_number(number: int) -> None:
     """Cancel the query with this number, whether it is running or has yet to start."""
     if not number:  # 0 stands for every query without a number, of all databases
         return

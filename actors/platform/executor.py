@@ -17,13 +17,13 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
-CallParams = ParamSpec("CallParams")
+SubmittedCallParams = ParamSpec("SubmittedCallParams")
 ResultT = TypeVar("ResultT")
 _THREAD_IDLE_TIMEOUT_SECONDS: Final = 5.0
 """A thread without work for this long exits. Starting another takes about 0.1 ms."""
 
 
-class DaemonExecutor(Executor):
+class DaemonThreadPoolExecutor(Executor):
     """Runs calls on up to `max_workers` daemon threads, which start on demand and exit when idle."""
 
     def __init__(
@@ -47,7 +47,11 @@ class DaemonExecutor(Executor):
         self._pid = os.getpid()
 
     def submit(
-        self, fn: Callable[CallParams, ResultT], /, *args: CallParams.args, **kwargs: CallParams.kwargs
+        self,
+        fn: Callable[SubmittedCallParams, ResultT],
+        /,
+        *args: SubmittedCallParams.args,
+        **kwargs: SubmittedCallParams.kwargs,
     ) -> Future[ResultT]:
         """Schedule a call. Raise `RuntimeError` after `shutdown`."""
         future: Future[ResultT] = Future()
@@ -120,7 +124,11 @@ class ConcurrencyLimitedExecutor(Executor):
         self._running_call_count = 0
 
     def submit(
-        self, fn: Callable[CallParams, ResultT], /, *args: CallParams.args, **kwargs: CallParams.kwargs
+        self,
+        fn: Callable[SubmittedCallParams, ResultT],
+        /,
+        *args: SubmittedCallParams.args,
+        **kwargs: SubmittedCallParams.kwargs,
     ) -> Future[ResultT]:
         """Submit a call to the shared pool, or queue it here if the concurrency limit is reached. Return its future."""
         future: Future[ResultT] = Future()
@@ -160,7 +168,7 @@ async def run_in_daemon_thread(work: Callable[[], ResultT]) -> ResultT:
 
     Use this instead of `asyncio.to_thread` where the loop's default executor belongs to the user's program.
     """
-    executor = DaemonExecutor(1, "raylite-call")
+    executor = DaemonThreadPoolExecutor(1, "raylite-call")
     try:
         return await asyncio.wrap_future(executor.submit(contextvars.copy_context().run, work))
     finally:

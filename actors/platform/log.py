@@ -54,7 +54,7 @@ class AuditRecord(msgspec.Struct, frozen=True):
     outcome: str
 
 
-class Event(msgspec.Struct, frozen=True, omit_defaults=True):
+class LogEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     """An event log record, which reports a change in an actor's state or problems.
 
     Attributes:
@@ -76,7 +76,7 @@ def write_audit_record(record: AuditRecord) -> None:
     _AUDIT_LOGGER.info(msgspec.json.encode(record).decode())
 
 
-def write_event(event: Event) -> None:
+def write_log_event(event: LogEvent) -> None:
     """Log an event, at INFO level for a change of state or a solved problem, and at WARNING level otherwise."""
     level = logging.INFO if event.event in ("state", "solved") else logging.WARNING
     _EVENT_LOGGER.log(level, msgspec.json.encode(event).decode())
@@ -87,7 +87,7 @@ def log_guest_failure(actor: str, error: BaseException) -> None:
 
     The traceback is included unless the exception is a raylite error.
     """
-    event = Event(
+    event = LogEvent(
         "end", f"{type(error).__name__}: {error}", actor.partition(":")[0], database=database_of_actor(actor)
     )
     _EVENT_LOGGER.warning(
@@ -95,7 +95,7 @@ def log_guest_failure(actor: str, error: BaseException) -> None:
     )
 
 
-def status_change_events(before: ActorStatus, now: ActorStatus) -> Iterator[Event]:
+def status_change_events(before: ActorStatus, now: ActorStatus) -> Iterator[LogEvent]:
     """Yield a log event for each difference between two statuses of an actor.
 
     A difference is a new state, a new problem or a solved problem.
@@ -122,9 +122,9 @@ def _strip_numbers_from_message(problem: str) -> str:
     return _NUMBER_IN_MESSAGE_PATTERN.sub("", problem)
 
 
-def _event_from_actor_status(event: str, text: str, status: ActorStatus) -> Event:
+def _event_from_actor_status(event: str, text: str, status: ActorStatus) -> LogEvent:
     database = database_of_actor(status.actor) if status.role in ("primary", "replica") else ""
-    return Event(event, text, status.role, status.region, database, status.epoch, status.bookmark)
+    return LogEvent(event, text, status.role, status.region, database, status.epoch, status.bookmark)
 
 
 # Output

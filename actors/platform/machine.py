@@ -28,9 +28,9 @@ from typing import Any, Final
 
 from raylite.actors.platform import kernel
 
-_kernel: Final = kernel.load_os_implementation()
-_kernel.raise_open_file_limit()
-_BOOTTIME_CLOCK_ID: Final = _kernel.BOOTTIME_CLOCK_ID
+_os_system_calls: Final = kernel.load_os_implementation()
+_os_system_calls.raise_open_file_limit()
+_BOOTTIME_CLOCK_ID: Final = _os_system_calls.BOOTTIME_CLOCK_ID
 _MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest path of a Unix socket on macOS. Linux allows four more bytes."""
 
@@ -48,7 +48,7 @@ class Machine:
 
     def boot_id(self) -> str:
         """Return the id of this boot, which changes when the machine restarts."""
-        return _kernel.boot_id()
+        return _os_system_calls.boot_id()
 
     def sleep(self, seconds: float) -> None:
         """Block the calling thread."""
@@ -60,7 +60,7 @@ class Machine:
         thread.start()
         return thread
 
-    def new_event(self) -> threading.Event:
+    def new_threading_event(self) -> threading.Event:
         """Return a new event that threads can wait for."""
         return threading.Event()
 
@@ -77,7 +77,7 @@ class Machine:
         """Return a new condition variable."""
         return threading.Condition()
 
-    def new_queue(self) -> queue.SimpleQueue[Any]:
+    def new_thread_safe_queue(self) -> queue.SimpleQueue[Any]:
         """Return a new queue that passes items between threads."""
         return queue.SimpleQueue()
 
@@ -93,27 +93,27 @@ class Machine:
         """Release a file's lock."""
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
-    def sync_data(self, descriptor: int) -> None:
+    def fsync_file_data(self, descriptor: int) -> None:
         """Make a file's contents and size survive a power failure. Never retry after an `OSError`."""
-        _kernel.sync_data(descriptor)
+        _os_system_calls.fsync_file_data(descriptor)
 
-    def sync(self, descriptor: int) -> None:
+    def fsync(self, descriptor: int) -> None:
         """Make a file with all its metadata, or the names in a directory, survive a power failure."""
-        _kernel.sync(descriptor)
+        _os_system_calls.fsync(descriptor)
 
     def preallocate_file(self, descriptor: int, offset: int, size: int) -> None:
         """Extend a file with zeros to at least `offset + size` bytes, and reserve disk blocks for the new part.
 
         No other process may extend the file meanwhile.
         """
-        _kernel.preallocate_file(descriptor, offset, size)
+        _os_system_calls.preallocate_file(descriptor, offset, size)
 
     def wait_for_descriptor_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
         """Wait until a pipe, socket or terminal is readable or, with `writing`, writable.
 
         Return False if `seconds` pass first.
         """
-        return _kernel.wait_for_descriptor_ready(descriptor, seconds, writing=writing)
+        return _os_system_calls.wait_for_descriptor_ready(descriptor, seconds, writing=writing)
 
     def is_pipe_or_socket_peer_closed(self, descriptor: int) -> bool:
         """Return whether the other end of a pipe or socket is closed, without writing to it."""
@@ -123,7 +123,7 @@ class Machine:
 
     def memory_barrier(self) -> None:
         """Keep earlier loads of shared memory before later loads, and earlier stores before later stores."""
-        if not _kernel.HAS_STRONG_MEMORY_ORDER:
+        if not _os_system_calls.HAS_STRONG_MEMORY_ORDER:
             # Python has no fence. On AArch64, no access crosses a release that is followed by an acquire.
             lock = threading.Lock()
             lock.acquire()
@@ -136,18 +136,18 @@ class Machine:
         It has half the overhead of TCP. Return None if the operating system has no abstract Unix sockets, or
         if the socket's name is taken.
         """
-        return _kernel.listen_on_unix_socket(_unix_socket_name_for_address(host, port))
+        return _os_system_calls.listen_on_unix_socket(_unix_socket_name_for_address(host, port))
 
     def connect_to_unix_socket(self, host: str, port: int) -> socket.socket | None:
         """Connect without TCP to the listener at this address, if it is a process of this machine and this user.
 
         Return None if the caller must connect over TCP.
         """
-        return _kernel.connect_to_unix_socket(_unix_socket_name_for_address(host, port))
+        return _os_system_calls.connect_to_unix_socket(_unix_socket_name_for_address(host, port))
 
     def set_tcp_ack_timeout(self, connected: socket.socket, seconds: int) -> None:
         """Make a TCP connection fail once the other machine has acknowledged nothing for about `seconds`."""
-        _kernel.set_tcp_ack_timeout(connected, seconds)
+        _os_system_calls.set_tcp_ack_timeout(connected, seconds)
 
     def file_descriptor_limit(self) -> int:
         """Return how many file descriptors this process may have open."""
@@ -159,19 +159,19 @@ class Machine:
 
         Return False if the operating system has no such limit. Another process must then watch `resident_bytes`.
         """
-        return _kernel.limit_address_space_growth(extra_bytes)
+        return _os_system_calls.limit_address_space_growth(extra_bytes)
 
     def inherit_oom_score(self) -> None:
         """Make the kernel's OOM killer treat this process like its parent, if the kernel has one and allows it."""
-        _kernel.inherit_oom_score()
+        _os_system_calls.inherit_oom_score()
 
     def release_free_heap_pages(self) -> None:
         """Return the free pages inside this process's heap to the operating system. Blocks for a moment."""
-        _kernel.release_free_heap_pages()
+        _os_system_calls.release_free_heap_pages()
 
     def set_current_thread_name(self, name: str) -> None:
         """Give the calling thread a name of at most seven characters, by which `thread_cpu_usage` finds it."""
-        _kernel.set_current_thread_name(name)
+        _os_system_calls.set_current_thread_name(name)
 
     def thread_cpu_usage(self, pid: int, name: str) -> tuple[int | None, float]:
         """Return an activity counter and the CPU seconds of the named thread of a process.
@@ -179,7 +179,7 @@ class Machine:
         The counter changes whenever the thread has run. The counter is None if the thread runs or waits for a CPU now.
         The result is (None, 0) if the operating system does not say.
         """
-        return _kernel.thread_cpu_usage(pid, name)
+        return _os_system_calls.thread_cpu_usage(pid, name)
 
     def resident_bytes(self, pid: int) -> int:
         """Return the bytes of physical memory that a process of this user occupies, or 0 if it has exited."""

@@ -23,11 +23,11 @@ class EventLoopHealth(NamedTuple):
 
     Attributes:
         is_stalled: Whether the loop has not run for `LOOP_STALL_THRESHOLD_SECONDS`.
-        cpu_seconds: The total CPU time that the loop's thread has used.
+        loop_thread_cpu_seconds: The total CPU time that the loop's thread has used.
     """
 
     is_stalled: bool
-    cpu_seconds: float = 0.0
+    loop_thread_cpu_seconds: float = 0.0
 
 
 def enable_loop_stall_detection() -> None:
@@ -46,11 +46,11 @@ def enable_loop_stall_detection() -> None:
 
 async def probe_event_loop_health(pid: int) -> EventLoopHealth:
     """Return whether a process's event loop is stalled, after watching it for up to `LOOP_STALL_THRESHOLD_SECONDS`."""
-    first, cpu_seconds = machine.current_machine.thread_cpu_usage(pid, _LOOP_THREAD_NAME)
+    first, loop_thread_cpu_seconds = machine.current_machine.thread_cpu_usage(pid, _LOOP_THREAD_NAME)
     if first is None:
-        return EventLoopHealth(False, cpu_seconds)
+        return EventLoopHealth(False, loop_thread_cpu_seconds)
     for _ in range(_STALL_CHECK_SAMPLE_COUNT):  # counted, so that a pause of the whole machine is no evidence
         await asyncio.sleep(LOOP_STALL_THRESHOLD_SECONDS / _STALL_CHECK_SAMPLE_COUNT)
         if machine.current_machine.thread_cpu_usage(pid, _LOOP_THREAD_NAME)[0] != first:
-            return EventLoopHealth(False, cpu_seconds)
-    return EventLoopHealth(True, cpu_seconds)
+            return EventLoopHealth(False, loop_thread_cpu_seconds)
+    return EventLoopHealth(True, loop_thread_cpu_seconds)

@@ -18,12 +18,12 @@ from collections.abc import Callable
 from typing import TypeVar, TypeVarTuple
 
 ResultT = TypeVar("ResultT")
-ArgumentTypes = TypeVarTuple("ArgumentTypes")
+PositionalArgTypes = TypeVarTuple("PositionalArgTypes")
 
 
 async def run_in_thread(
-    work: Callable[[*ArgumentTypes], ResultT],
-    *args: *ArgumentTypes,
+    work: Callable[[*PositionalArgTypes], ResultT],
+    *args: *PositionalArgTypes,
     discard: Callable[[ResultT], object] | None = None,
 ) -> ResultT:
     """Run `work(*args)` in the loop's default executor and return its result.

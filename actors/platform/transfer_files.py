@@ -15,7 +15,7 @@ from raylite.policies.errors import StorageFull, Unreachable
 NO_SPACE_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 """The error numbers for a full disk, an exceeded quota and the file size limit."""
 _READ_BLOCK_BYTES: Final = 1 << 20
-_DIGEST_BYTES: Final = 16
+_FILE_DIGEST_SIZE_BYTES: Final = 16
 
 
 @contextlib.contextmanager
@@ -38,7 +38,7 @@ def compute_file_digest(path: Path, check: Callable[[], None]) -> str:
 
     This blocks while it reads the file.
     """
-    digest = blake2b(digest_size=_DIGEST_BYTES)
+    digest = blake2b(digest_size=_FILE_DIGEST_SIZE_BYTES)
     with path.open("rb", buffering=0) as file:
         while block := file.read(_READ_BLOCK_BYTES):
             digest.update(block)

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from raylite.actors.stream.handshake import Endpoint
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage, Fork
-from raylite.policies.hosting import GuestBookmarks
+from raylite.policies.catalogue import DatabaseEntry, Fork, PageOfDatabaseEntries
+from raylite.policies.hosting import HostedActorBookmarkChanges
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.routes import RouteChanges
@@ -41,7 +41,7 @@ class PrimaryMethods(CommonActorMethods, Protocol):
     async def time_travel_span(self, database_id: str, /) -> TimeSpan:
         """Return the oldest and the newest state of the database that time travel can read."""
 
-    async def prepare(self, database_id: str, bookmark: str, /) -> None:
+    async def download_past_state(self, database_id: str, bookmark: str, /) -> None:
         """Download the database's state at a bookmark from cold storage, without changing the database."""
 
     async def restore(self, database_id: str, bookmark: str, /) -> Restored:
@@ -56,10 +56,10 @@ class PrimaryMethods(CommonActorMethods, Protocol):
         Return the new database's id, and a record of the parent and the state that it was forked from.
         """
 
-    async def verify(self, database_id: str, /) -> Verified:
+    async def verify_cold_storage_restore(self, database_id: str, /) -> Verified:
         """Restore a copy of the database from cold storage, and report whether it matches the live database."""
 
-    async def flush(self) -> None:
+    async def flush_to_cold_storage(self) -> None:
         """Return once cold storage holds every committed entry."""
 
     async def replace_follower(self, follower: str, other: str = "", /) -> str:
@@ -82,17 +82,17 @@ class PrimaryMethods(CommonActorMethods, Protocol):
         """
 
 
-class HostMethods(CommonActorMethods, Protocol):
+class HostActorMethods(CommonActorMethods, Protocol):
     """The methods that the routing actor calls on a host actor, which runs many primaries and replicas."""
 
-    async def changed_bookmarks(self, source: str, version: int, /) -> GuestBookmarks:
+    async def poll_changed_log_positions(self, source: str, version: int, /) -> HostedActorBookmarkChanges:
         """Return the log positions of the hosted primaries and replicas that changed since the last poll.
 
         `source` and `version` are copied from the response to that poll.
         """
 
 
-class RoutingMethods(Protocol):
+class RoutingActorMethods(Protocol):
     """The methods of the routing actor that clients call."""
 
     async def watch(self, subscription: str = "", version: int = 0, /) -> RouteChanges:
@@ -101,7 +101,7 @@ class RoutingMethods(Protocol):
         `version` is the version of the last response that the client received.
         """
 
-    async def subscribe(
+    async def update_route_subscription(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str], /
     ) -> None:
         """Change the set of databases whose route changes a client receives from `watch`.
@@ -112,7 +112,7 @@ class RoutingMethods(Protocol):
     async def set_policy(self, policy: bytes, /) -> None:
         """Store a pickled routing policy, and send it to every client."""
 
-    async def endpoint_of(self, actor: str, /) -> Endpoint:
+    async def look_up_actor_endpoint(self, actor: str, /) -> Endpoint:
         """Return the network endpoint at which the named actor listens."""
 
 
@@ -122,15 +122,15 @@ class RegistryMethods(Protocol):
     async def lookup(self, name: str, /) -> DatabaseEntry:
         """Return the database with this id or name."""
 
-    async def page(
+    async def list_database_page(
         self, pattern: str, after: str, limit: int, offset: int = 0, awake: bool = False, /
-    ) -> DatabasePage:
+    ) -> PageOfDatabaseEntries:
         """Return up to `limit` databases whose names match a GLOB pattern and sort after the name `after`.
 
         `offset` skips that many matches, and `awake` leaves out hibernating databases.
         """
 
-    async def locate(self, actor: str, /) -> str:
+    async def locate_host_of_actor(self, actor: str, /) -> str:
         """Return the name of the host actor that runs a primary or replica, or "" if none does."""
 
     async def locate_hosts_of_actors(self, actors: Sequence[str], /) -> list[str]:
@@ -153,7 +153,7 @@ class RegistryMethods(Protocol):
     ) -> DatabaseEntry:
         """Create a database and return its catalogue entry. See `Registry.create` for the arguments."""
 
-    async def ensure(
+    async def get_or_create_database(
         self, name: str, location_hint: str, client_region: str, placement: str = "auto", /
     ) -> DatabaseEntry:
         """Return the catalogue entry of the named database. First create the database if it does not exist."""
@@ -179,22 +179,22 @@ class RegistryMethods(Protocol):
         `gone` names the followers that are permanently lost.
         """
 
-    async def add_token(self, token: Token, /) -> None:
+    async def add_api_token(self, token: Token, /) -> None:
         """Store a token of the HTTP API."""
 
     async def tokens(self) -> list[Token]:
         """Return all tokens of the HTTP API."""
 
-    async def revoke_token(self, name: str, /) -> None:
+    async def revoke_api_token(self, name: str, /) -> None:
         """Delete a token of the HTTP API."""
 
-    async def drain(self, node: str, /) -> DrainStatus:
+    async def start_node_drain(self, node: str, /) -> DrainStatus:
         """Start to move all of raylite's actors off a node, and return the drain's progress."""
 
     async def drain_status(self, node: str, /) -> DrainStatus | None:
         """Return the progress of a node's drain, or None for a live node that does not drain."""
 
-    async def undrain(self, node: str, /) -> None:
+    async def undo_node_drain(self, node: str, /) -> None:
         """Let raylite use a drained node again."""
 
     async def expand_followers_to_more_nodes(self) -> list[str]:
@@ -203,11 +203,11 @@ class RegistryMethods(Protocol):
         Return the names of the new followers.
         """
 
-    async def find_colocated_followers(self) -> dict[str, tuple[str, ...]]:
+    async def find_followers_sharing_nodes(self) -> dict[str, tuple[str, ...]]:
         """Return, by database name, the followers that should be replaced to spread the database over more nodes."""
 
 
-class InternalRegistryMethods(Protocol):
+class RegistryMethodsForActors(Protocol):
     """The registry operations that primaries and followers use.
 
     Every method raises an `Error` if the registry does not respond in time.
@@ -221,10 +221,10 @@ class InternalRegistryMethods(Protocol):
         `beside` names the followers that stay. `without` names those that must not be chosen.
         """
 
-    async def record_members(self, database_id: str, members: Members) -> None:
+    async def record_raft_membership(self, database_id: str, members: Members) -> None:
         """Durably record which followers hold a database's log. Its next primary contacts them first."""
 
-    async def members_of(self, database_id: str) -> Members | None:
+    async def recorded_raft_membership(self, database_id: str) -> Members | None:
         """Return the followers last recorded as holding a database's log, or None if the database is unknown.
 
         The record may be out of date. It is a hint about whom to contact, and does not define a quorum.

@@ -26,7 +26,7 @@ class ClusterBackend(Protocol):
     """
 
     @property
-    def peers(self) -> PeerActorClient:
+    def actor_client(self) -> PeerActorClient:
         """The object through which the client finds and calls the system's actors."""
 
     @property

@@ -90,7 +90,7 @@ class Cluster(Protocol):
     async def kill_actor(self, actor: str) -> None:
         """Kill the named actor permanently, if it exists, and free its name."""
 
-    async def dedicated_actor_names(self) -> Sequence[str]:
+    async def own_process_database_actor_names(self) -> Sequence[str]:
         """Return the names of the primaries and replicas that are Ray actors of their own.
 
         Those that await a restart are included.
@@ -108,7 +108,7 @@ class Cluster(Protocol):
     async def replace_routing_actor(self) -> None:
         """Kill the routing actor and start another, on another node if there is one."""
 
-    async def nodes(self) -> list[Node]:
+    async def live_nodes(self) -> list[Node]:
         """Return the live nodes."""
 
     async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
@@ -160,7 +160,7 @@ class ActorEnvironment(Protocol):
     """The interface through which a primary, replica, follower or host actor uses its cluster and its process."""
 
     @property
-    def peers(self) -> PeerActorClient:
+    def actor_client(self) -> PeerActorClient:
         """The object through which this actor finds and calls the others."""
 
     def node_address(self) -> str:
@@ -178,13 +178,13 @@ class ActorEnvironment(Protocol):
     def start_logging_to_file(self, folder: Path, actor: str) -> None:
         """Write the actor's log to a file in `folder`, if the actor has a process of its own."""
 
-    def request_exit(self) -> None:
+    def request_actor_exit(self) -> None:
         """Request the termination of this actor, without a restart."""
 
-    def exit(self) -> None:
-        """Terminate this actor now, as `request_exit` has requested. Must be called inside an actor method."""
+    def exit_actor_now(self) -> None:
+        """Terminate this actor now, as `request_actor_exit` has requested. Must be called inside an actor method."""
 
-    def crash(self, error: BaseException) -> None:
+    def crash_and_restart_actor(self, error: BaseException) -> None:
         """End the actor after a fault, and have it restarted.
 
         An actor with its own process never returns from this call. An actor that shares a process is fenced
@@ -192,11 +192,11 @@ class ActorEnvironment(Protocol):
         """
 
 
-class RoutingEnvironment(Protocol):
+class RoutingActorEnvironment(Protocol):
     """The interface through which the routing actor uses its cluster."""
 
     @property
-    def peers(self) -> PeerActorClient:
+    def actor_client(self) -> PeerActorClient:
         """The object through which this actor finds and calls the others."""
 
     async def replace_registry(self, node: str) -> None:
@@ -217,5 +217,5 @@ class RoutingEnvironment(Protocol):
         Raises `Unreachable` if the cluster does not respond.
         """
 
-    def crash(self, error: BaseException) -> None:
+    def crash_and_restart_actor(self, error: BaseException) -> None:
         """End the routing actor after a fault, and have it restarted."""

@@ -7,7 +7,7 @@ from typing import Final
 from raylite.actors.ports.actors import RegistryMethods
 from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.system import REGISTRY_ACTOR_NAME
 
 DATABASES_PER_LISTING_PAGE: Final = 500
@@ -34,8 +34,8 @@ async def fetch_database_page(
     offset: int = 0,
     awake: bool = False,
     seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
-) -> DatabasePage:
-    """Return up to `limit` matching databases, sorted by name, in as many calls of `Registry.page` as needed.
+) -> PageOfDatabaseEntries:
+    """Return up to `limit` matching databases, sorted by name, in as many calls to the registry as needed.
 
     Each call may take `seconds`. The result is not a snapshot: a database that is created or deleted meanwhile
     may or may not be in it.
@@ -48,8 +48,8 @@ async def fetch_database_page(
             if limit is None
             else min(DATABASES_PER_LISTING_PAGE, limit - len(entries))
         )
-        page = await registry.page(pattern, after, count, offset, awake)
+        page = await registry.list_database_page(pattern, after, count, offset, awake)
         entries += page.entries
         if len(page.entries) < count or len(entries) == limit:
-            return DatabasePage(tuple(entries), page.total_matches)
+            return PageOfDatabaseEntries(tuple(entries), page.total_matches)
         after, offset = entries[-1].name, 0

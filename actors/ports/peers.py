@@ -11,9 +11,9 @@ from typing import Any, Final, TypeVar
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import (
     CommonActorMethods,
-    InternalRegistryMethods,
     RegistryMethods,
-    RoutingMethods,
+    RegistryMethodsForActors,
+    RoutingActorMethods,
 )
 from raylite.actors.ports.rpc import (
     ActorMethodCaller,
@@ -26,7 +26,7 @@ from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import is_primary_or_replica
-from raylite.policies.lru import SqlCache
+from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 ResultT = TypeVar("ResultT")
@@ -52,7 +52,7 @@ class PeerActorClient:
         self, call_process: ActorMethodCaller, is_lookup_slow: Callable[[str], bool] = lambda _: False
     ) -> None:
         self.call_top_level_actor, self._should_ask_routing_actor = call_process, is_lookup_slow
-        self._host_by_actor: SqlCache[str] = SqlCache(_MAX_CACHED_ACTOR_LOCATIONS)
+        self._host_by_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
         self._actors_to_look_up: dict[str, None] = {}
         self._lookup_batch_task: asyncio.Task[None] | None = None
         self._lookup_lock = asyncio.Lock()
@@ -70,7 +70,7 @@ class PeerActorClient:
 
         The registry is asked for the location only if a primary or replica has moved.
         """
-        cached = self.host_of(actor)
+        cached = self.cached_host_of_actor(actor)
         try:
             return await route_calls_through_host(self.call_top_level_actor, cached)(
                 actor, method, *arguments, seconds=seconds
@@ -79,7 +79,9 @@ class PeerActorClient:
             if not (is_primary_or_replica(actor) and is_actor_not_running_error(error)):
                 raise
             try:
-                host = await self.registry(min(seconds, limits.LIVENESS_CHECK_TIMEOUT_SECONDS)).locate(actor)
+                host = await self.registry_proxy(
+                    min(seconds, limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+                ).locate_host_of_actor(actor)
             except Unreachable:
                 raise error from None
             if host == cached:
@@ -95,7 +97,7 @@ class PeerActorClient:
         """Cache which host actor runs a primary or replica. Use "" for one that has its own process."""
         self._host_by_actor.put(actor, host)
 
-    def host_of(self, actor: str) -> str:
+    def cached_host_of_actor(self, actor: str) -> str:
         """Return the name of the host actor last known to run a primary or replica, or "" if there is none."""
         return self._host_by_actor.get(actor, "")
 
@@ -113,7 +115,7 @@ class PeerActorClient:
             if self._lookup_batch_task is None:
                 self._lookup_batch_task = asyncio.create_task(self._run_host_lookup_batch())
             await asyncio.shield(self._lookup_batch_task)
-        return self.host_of(actor) or actor
+        return self.cached_host_of_actor(actor) or actor
 
     async def _run_host_lookup_batch(self) -> None:
         async with self._lookup_lock:
@@ -124,9 +126,9 @@ class PeerActorClient:
                 None,
             )
             with contextlib.suppress(Error):  # the last known locations stay
-                hosts = await self.registry(limits.LIVENESS_CHECK_TIMEOUT_SECONDS).locate_hosts_of_actors(
-                    actors
-                )
+                hosts = await self.registry_proxy(
+                    limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+                ).locate_hosts_of_actors(actors)
                 for actor, host in zip(actors, hosts, strict=True):
                     self.cache_host_of_actor(actor, host)
             self._last_host_lookup_at = boottime()
@@ -146,8 +148,8 @@ class PeerActorClient:
             actor
         ):  # the routing actor has called every primary, replica and host
             return await make_actor_proxy(
-                RoutingMethods, self.call, ROUTING_ACTOR_NAME, limits.CONNECT_TIMEOUT_SECONDS
-            ).endpoint_of(actor)
+                RoutingActorMethods, self.call, ROUTING_ACTOR_NAME, limits.CONNECT_TIMEOUT_SECONDS
+            ).look_up_actor_endpoint(actor)
         return await self.ask_actor_for_endpoint(actor)
 
     async def ask_actor_for_endpoint(self, actor: str) -> Endpoint:
@@ -158,15 +160,15 @@ class PeerActorClient:
 
     # The registry
 
-    def registry(self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> RegistryMethods:
+    def registry_proxy(self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> RegistryMethods:
         """Return a proxy for the registry whose calls time out after `seconds`."""
         return make_actor_proxy(RegistryMethods, self.call, REGISTRY_ACTOR_NAME, seconds)
 
-    def internal_registry_proxy(
+    def registry_proxy_for_actors(
         self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
-    ) -> InternalRegistryMethods:
+    ) -> RegistryMethodsForActors:
         """Return a proxy for the registry's methods that primaries and followers use."""
-        return make_actor_proxy(InternalRegistryMethods, self.call, REGISTRY_ACTOR_NAME, seconds)
+        return make_actor_proxy(RegistryMethodsForActors, self.call, REGISTRY_ACTOR_NAME, seconds)
 
     async def report_primary_missing(self, database: str) -> None:
         """Tell the registry that the database's primary is unreachable. Never raises."""

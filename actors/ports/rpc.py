@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown, Unreachable
-from raylite.policies.hosting import GuestMissing
+from raylite.policies.hosting import ActorNotHostedReply
 from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 ActorT = TypeVar("ActorT")
@@ -66,7 +66,7 @@ def route_calls_through_host(call: ActorMethodCaller, host: str) -> ActorMethodC
             if error.what != host:
                 raise
             raise Unreachable(actor, error.reason) from error
-        if isinstance(result, GuestMissing):
+        if isinstance(result, ActorNotHostedReply):
             raise Unreachable(actor, ACTOR_NOT_RUNNING_REASON)
         return result
 

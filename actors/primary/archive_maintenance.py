@@ -43,21 +43,21 @@ class ArchiveMaintenance:
     While nothing is uploaded, only the periodic deletion (the retention pass) runs.
 
     Attributes:
-        problem: What is wrong with the archive, or "".
+        problem_message: What is wrong with the archive, or "".
     """
 
     def __init__(
         self, access: RevocableArchiveAccess, uploader: Uploader, directory: Path, retention_seconds: float
     ) -> None:
-        self.problem = ""
-        self._archive_access, self._uploader, self._primary_directory = access, uploader, directory
+        self.problem_message = ""
+        self._revocable_archive_access, self._uploader, self._primary_directory = access, uploader, directory
         self._retention_seconds = retention_seconds
-        self._archive_worker = ArchiveJobRunner(access, pools.create_maintenance_executor())
+        self._archive_job_runner = ArchiveJobRunner(access, pools.create_maintenance_executor())
         self._schedule_changed_event = asyncio.Event()
         self._next_retention_pass_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
             0.5 + 0.5 * machine.current_machine.random()
         )
-        self._next_inspection_at, self._last_inspection_at = math.inf, -math.inf
+        self._next_archive_state_read_at, self._last_archive_state_read_at = math.inf, -math.inf
         self._last_retention_pass_at = _read_last_retention_pass_time(
             directory / _RETENTION_PASS_TIME_FILE_NAME
         )
@@ -69,14 +69,14 @@ class ArchiveMaintenance:
         self._last_verified_snapshot_name: SnapshotName | None = None
         self._expedite_overdue_retention_pass()
 
-    def on_archive_inspected(self, held: ArchiveState | None) -> None:
+    def on_archive_state_read(self, held: ArchiveState | None) -> None:
         """Schedule the next snapshot check and retention pass, after the uploader has inspected the archive.
 
         Reusing the uploader's inspection saves a separate check each time the primary starts.
         """
         if held is not None and (held.problems or held.needs_snapshot()):
-            self._schedule_inspection(
-                max(boottime(), self._last_inspection_at + limits.COLD_SNAPSHOT_CHECK_SECONDS)
+            self._schedule_archive_state_read(
+                max(boottime(), self._last_archive_state_read_at + limits.COLD_SNAPSHOT_CHECK_SECONDS)
             )
         if (
             self._last_retention_pass_at is None
@@ -95,7 +95,7 @@ class ArchiveMaintenance:
 
     def on_segment_added(self) -> None:
         """Schedule a check of the archive, because it has grown since it was last inspected."""
-        self._schedule_inspection(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
+        self._schedule_archive_state_read(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
 
     def on_archive_repaired(self) -> None:
         """Clear the last snapshot error, now that a snapshot of the live database has repaired the archive."""
@@ -112,19 +112,19 @@ class ArchiveMaintenance:
         )
         while True:
             await self._wait_until_work_is_due()
-            self._next_inspection_at, self._last_inspection_at = math.inf, boottime()
+            self._next_archive_state_read_at, self._last_archive_state_read_at = math.inf, boottime()
             runs_retention, lost_before, self._archive_gap_message = (
                 boottime() >= self._next_retention_pass_at,
                 self._archive_gap_message,
                 "",
             )
             try:
-                is_own = await self._inspect_and_maintain_archive(runs_retention=runs_retention)
+                is_own = await self._read_state_and_maintain_archive(runs_retention=runs_retention)
             except Error as error:
-                self.problem = describe_error_for_status(error)
+                self.problem_message = describe_error_for_status(error)
                 await asyncio.sleep(backoff.delay_seconds(failures, machine.current_machine.random()))
                 failures += 1
-                self._schedule_inspection(boottime())
+                self._schedule_archive_state_read(boottime())
                 continue
             failures = 0
             if runs_retention:
@@ -139,9 +139,9 @@ class ArchiveMaintenance:
             ):  # at first the uploader may be about to repair it
                 self._uploader.source_log_gap_event.set()
 
-    def _schedule_inspection(self, at: float) -> None:
-        if at < self._next_inspection_at:
-            self._next_inspection_at = at
+    def _schedule_archive_state_read(self, at: float) -> None:
+        if at < self._next_archive_state_read_at:
+            self._next_archive_state_read_at = at
             self._schedule_changed_event.set()
 
     def _expedite_overdue_retention_pass(self) -> None:
@@ -166,31 +166,33 @@ class ArchiveMaintenance:
                     self._primary_directory / _RETENTION_PASS_TIME_FILE_NAME,
                     self._last_retention_pass_at,
                 )
-            seconds = min(self._next_inspection_at, self._next_retention_pass_at) - boottime()
+            seconds = min(self._next_archive_state_read_at, self._next_retention_pass_at) - boottime()
             if seconds <= 0:
                 return
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(seconds, 1e-6)):
                     await self._schedule_changed_event.wait()
 
-    async def _inspect_and_maintain_archive(self, *, runs_retention: bool) -> bool:
+    async def _read_state_and_maintain_archive(self, *, runs_retention: bool) -> bool:
         """Inspect the archive, then take a snapshot and delete expired history if those are due.
 
         Return False, and change nothing, if the archive's newest entry is not in this primary's log.
         """
-        archive = self._archive_access.open_archive(
+        archive = self._revocable_archive_access.open_archive(
             marker_age_seconds=0.0
         )  # never delete from another system's store
-        held = await self._archive_worker.run_in_thread(archive.inspect)
+        held = await self._archive_job_runner.run_in_thread(archive.read_state)
         if not await self._uploader.archive_matches_own_log(held):
-            self.problem = ""  # the uploader reports it
+            self.problem_message = ""  # the uploader reports it
             return False
-        problem = await self._archive_worker.run_in_thread(partial(self._snapshot_if_due, archive, held))
+        problem_message = await self._archive_job_runner.run_in_thread(
+            partial(self._snapshot_if_due, archive, held)
+        )
         if runs_retention:
             retention = RetentionPass(
                 archive, wall_seconds, self._retention_seconds, self._last_verified_snapshot_name
             )
-            report = await self._archive_worker.run_in_thread(retention.delete_expired_history)
+            report = await self._archive_job_runner.run_in_thread(retention.delete_expired_history)
             (
                 self._last_retention_pass_at,
                 self._is_retention_pass_time_saved,
@@ -204,8 +206,8 @@ class ArchiveMaintenance:
             self._corrupt_object_names = tuple(
                 name for name in report.corrupt_object_names if not is_manifest(name)
             )
-            problem = problem or report.failure_reason
-        self.problem = problem
+            problem_message = problem_message or report.failure_reason
+        self.problem_message = problem_message
         return True
 
     def _snapshot_if_due(self, archive: Archive, held: ArchiveState | None) -> str:
@@ -241,7 +243,7 @@ class ArchiveMaintenance:
             with FilePageSource(folder / "database", state) as pages:
                 archive.upload_snapshot(
                     pages,
-                    SnapshotUpload(self._archive_worker.new_upload_id(), self._archive_worker.now),
+                    SnapshotUpload(self._archive_job_runner.new_upload_id(), self._archive_job_runner.now),
                     self._corrupt_object_names,
                 )
             self._corrupt_object_names, self._snapshot_error = (), None

@@ -25,7 +25,7 @@ from raylite.actors.cold.snapshot import FilePageSource, SnapshotUpload, write_s
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
-from raylite.actors.features.files.transfers import BookmarkedSnapshot
+from raylite.actors.features.files.transfers import SnapshotWithLogPosition
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_seconds, wall_us
 from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
@@ -78,7 +78,7 @@ class ArchiveManager:
         defer: bool = False,
     ) -> None:
         self._committed_log, self._primary_directory, self._get_time_us = source, directory, clock_us
-        self._archive_access = access = RevocableArchiveAccess(settings, database_id)
+        self._revocable_archive_access = access = RevocableArchiveAccess(settings, database_id)
         self._past_state_cache_directory, self._config = past, settings.config
         self._archive_repair_worker = ArchiveJobRunner(access, pools.create_archive_read_executor())
         self._archive_read_worker, self._past_state_query_worker = (
@@ -97,17 +97,17 @@ class ArchiveManager:
         self._uploader.archive_watcher = self._archive_maintenance
         self._log_bytes_reported_to_uploader = 0
         self._upload_backlog_update_timer: asyncio.TimerHandle | None = None
-        self._compaction_timer: asyncio.TimerHandle | None = None
+        self._log_compaction_timer: asyncio.TimerHandle | None = None
         self._is_compaction_scheduled = False
         self._update_upload_backlog()
         if defer:
-            self._uploader.schedule.defer_archive_inspection(boottime() + limits.COLD_SEGMENT_SECONDS)
+            self._uploader.schedule.defer_reading_archive_state(boottime() + limits.COLD_SEGMENT_SECONDS)
 
     # Uploads
 
     def on_committed(self) -> None:
         """Schedule an update of the upload backlog after a commit. This runs on the write path, so it must be cheap."""
-        if self._upload_backlog_update_timer is None and not self._archive_access.is_fenced:
+        if self._upload_backlog_update_timer is None and not self._revocable_archive_access.is_fenced:
             self._upload_backlog_update_timer = asyncio.get_running_loop().call_later(
                 limits.UPLOAD_BACKLOG_RECOUNT_SECONDS, self._update_upload_backlog
             )
@@ -126,16 +126,16 @@ class ArchiveManager:
         return (
             state
             if state.failure_reason
-            else msgspec.structs.replace(state, failure_reason=self._archive_maintenance.problem)
+            else msgspec.structs.replace(state, failure_reason=self._archive_maintenance.problem_message)
         )
 
-    async def flush(self, position: Bookmark) -> None:
+    async def upload_log_through(self, position: Bookmark) -> None:
         """Return once everything up to the committed entry `position` is uploaded, or raise `Unreachable`."""
-        self._archive_access.check_not_fenced()
+        self._revocable_archive_access.check_not_fenced()
         self._update_upload_backlog()
         await self._uploader.flush(position, limits.COLD_FLUSH_TIMEOUT_SECONDS)
 
-    async def run(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
+    async def run(self, take_snapshot: Callable[[], Awaitable[SnapshotWithLogPosition]]) -> None:
         """Upload and maintain the archive until cancelled. `take_snapshot` returns a snapshot of the live database."""
         try:
             async with asyncio.TaskGroup() as group:
@@ -149,8 +149,8 @@ class ArchiveManager:
 
     def fence(self) -> None:
         """Block all further requests to cold storage, on every thread. Safe to repeat."""
-        self._archive_access.fence()
-        for timer in (self._upload_backlog_update_timer, self._compaction_timer):
+        self._revocable_archive_access.fence()
+        for timer in (self._upload_backlog_update_timer, self._log_compaction_timer):
             if timer is not None:
                 timer.cancel()
 
@@ -180,10 +180,10 @@ class ArchiveManager:
             self._set_compaction_timer(held, limits.LOG_COMPACTION_DELAY_SECONDS)
 
     def _set_compaction_timer(self, held: Bookmark, seconds: float) -> None:
-        if self._compaction_timer is not None:
-            self._compaction_timer.cancel()
-        if not self._archive_access.is_fenced:
-            self._compaction_timer = asyncio.get_running_loop().call_later(
+        if self._log_compaction_timer is not None:
+            self._log_compaction_timer.cancel()
+        if not self._revocable_archive_access.is_fenced:
+            self._log_compaction_timer = asyncio.get_running_loop().call_later(
                 seconds, self._request_log_compaction, held, seconds
             )
 
@@ -205,12 +205,14 @@ class ArchiveManager:
         The archive can hold such a conflicting entry after a disk was cloned.
         """
         await self._uploader.archive_matches_own_log(
-            await self._archive_repair_worker.run_in_thread(self._archive_access.open_archive().inspect)
+            await self._archive_repair_worker.run_in_thread(
+                self._revocable_archive_access.open_archive().read_state
+            )
         )
         return self._uploader.conflicting_archived_position
 
     async def resume_archive_from_live_snapshot(
-        self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
+        self, take_snapshot: Callable[[], Awaitable[SnapshotWithLogPosition]]
     ) -> None:
         """Upload a snapshot of the live database, and resume log uploads from there. Nothing is deleted.
 
@@ -227,7 +229,7 @@ class ArchiveManager:
         self._uploader.resume()
 
     async def _run_archive_gap_repair_loop(
-        self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
+        self, take_snapshot: Callable[[], Awaitable[SnapshotWithLogPosition]]
     ) -> None:
         """Upload a live snapshot whenever the archive lacks entries that the followers have already compacted."""
         backoff, failures = (
@@ -251,10 +253,14 @@ class ArchiveManager:
     ) -> None:
         pages = path.stat().st_size // PAGE_SIZE
         state = SnapshotState(
-            self._archive_access.database_id, position, self._get_time_us(), pages, epoch_starts=epochs
+            self._revocable_archive_access.database_id,
+            position,
+            self._get_time_us(),
+            pages,
+            epoch_starts=epochs,
         )
         with FilePageSource(path, state) as source:
-            store = self._archive_access.open_archive(marker_age_seconds=0.0).store
+            store = self._revocable_archive_access.open_archive(marker_age_seconds=0.0).store
             write_snapshot(
                 store,
                 source,
@@ -269,11 +275,11 @@ class ArchiveManager:
 
         Raises `ParameterError` if no such entry is kept, and `Unreachable` if the store fails.
         """
-        await self.flush(self._committed_log.newest_position())
+        await self.upload_log_through(self._committed_log.newest_position())
         found = await self._archive_read_worker.run_in_thread(
             partial(
                 timeline.restore_point_at_time,
-                self._archive_access.open_archive(),
+                self._revocable_archive_access.open_archive(),
                 time_us,
                 self._get_time_us(),
             )
@@ -282,9 +288,9 @@ class ArchiveManager:
 
     async def restorable_range(self) -> TimeSpan:
         """Return the oldest and the newest state that can be restored from the archive."""
-        await self.flush(self._committed_log.newest_position())
+        await self.upload_log_through(self._committed_log.newest_position())
         found = await self._archive_read_worker.run_in_thread(
-            partial(timeline.restorable_range, self._archive_access.open_archive())
+            partial(timeline.restorable_range, self._revocable_archive_access.open_archive())
         )
         oldest, newest = found.oldest_restore_point, found.newest_restore_point
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
@@ -316,8 +322,8 @@ class ArchiveManager:
 
         Raises `BookmarkError` if that state is no longer kept, `StorageFull`, and what the store raises.
         """
-        await self.flush(goal)
-        archive = self._archive_access.open_archive()
+        await self.upload_log_through(goal)
+        archive = self._revocable_archive_access.open_archive()
         return await self._archive_read_worker.run_in_thread(
             lambda: TimeTravelFileCache(
                 self._past_state_cache_directory, RealFileSystem(), wall_seconds
@@ -329,9 +335,9 @@ class ArchiveManager:
 
         Return that state's Unix time in microseconds. Safe to repeat.
         """
-        await self.flush(goal)
+        await self.upload_log_through(goal)
         manifest = await self._archive_read_worker.run_in_thread(
-            partial(fork, self._archive_access.open_archive(), fork_id, goal, boottime)
+            partial(fork, self._revocable_archive_access.open_archive(), fork_id, goal, boottime)
         )
         return manifest.snapshot_state.time_us
 
@@ -340,22 +346,22 @@ class ArchiveManager:
 
         The snapshot is copied and closed first, because cold storage can be slow.
         """
-        self._archive_access.check_not_fenced()
+        self._revocable_archive_access.check_not_fenced()
         async with _temporary_folder(self._primary_directory) as folder:
             live = await threads.run_in_thread(copy_live_database, snapshot, folder)
-            await self.flush(goal)
+            await self.upload_log_through(goal)
             try:
                 return await self._past_state_query_worker.run_in_thread(
                     partial(
                         compare_restore_with_live_file,
-                        self._archive_access.open_archive(),
+                        self._revocable_archive_access.open_archive(),
                         goal,
                         live,
                         READ_CONNECTION_EXTENSIONS,
                     )
                 )
             except OSError:
-                self._archive_access.check_not_fenced()  # the next primary has removed the folder
+                self._revocable_archive_access.check_not_fenced()  # the next primary has removed the folder
                 raise
 
 

@@ -25,12 +25,12 @@ class CommittedLog:
         """
         if not self.estimate_bytes_after(after):
             return []
-        response = await self._replicator.read_log(after, committed=True)
+        response = await self._replicator.read_log_from_followers(after, committed=True)
         if isinstance(response, m.PositionNotFound):
             raise Corrupt(
                 "the database's log",
                 f"entry {after}",
-                f"the followers' logs start at {response.base} and lack this entry",
+                f"the followers' logs start at {response.log_base_position} and lack this entry",
             )
         if not response.chunks:
             raise Unreachable(
@@ -41,16 +41,16 @@ class CommittedLog:
 
     def newest_position(self) -> Bookmark:
         """Return the position of the newest committed log entry."""
-        committed = self._replicator.core.commit_position
+        committed = self._replicator.state_machine.commit_position
         assert committed is not None, "the takeover is complete"
         return committed
 
     def bytes_committed_in_epoch(self) -> int:
         """Return the number of bytes of log that this primary has committed in its epoch (Raft term)."""
-        leader = self._replicator.core.leader
+        leader = self._replicator.state_machine.leader
         assert leader is not None, "the takeover is complete"
         waiting = leader.chunk_window.chunks_in_range(
-            leader.commit_index.committed_chunk_ordinal, leader.chunk_window.end_ordinal
+            leader.commit_index.committed_chunk_ordinal, leader.chunk_window.end_chunk_ordinal
         )
         return leader.chunk_window.total_added_bytes - sum(one.size_bytes for one in waiting)
 
@@ -60,7 +60,7 @@ class CommittedLog:
 
     def epoch_table(self) -> tuple[tuple[int, int], ...]:
         """Return the table that says which epoch wrote each range of the log. See `LogHistory`."""
-        history = self._replicator.core.log_history
+        history = self._replicator.state_machine.log_history
         assert history is not None, "the takeover is complete"
         return history.epoch_table
 
@@ -70,17 +70,19 @@ class CommittedLog:
         If the followers no longer hold the entry, its digest may be unknown. A matching epoch and sequence
         number then count as True.
         """
-        history = self._replicator.core.log_history
+        history = self._replicator.state_machine.log_history
         assert history is not None, "the takeover is complete"
         if not history.contains(position):
             return False
         if history.has_digest_for(position):
             return True
         # A clone counts the same epochs and sequences as its original. Only the digest tells them apart.
-        response = await self._replicator.read_log(position)
+        response = await self._replicator.read_log_from_followers(position)
         return (
-            isinstance(response, m.Chunks)
-            or not response.base.sequence <= position.sequence <= response.tail.sequence
+            isinstance(response, m.ReadChunksReply)
+            or not response.log_base_position.sequence
+            <= position.sequence
+            <= response.last_entry_position.sequence
         )
 
     def estimate_bytes_after(self, after: Bookmark) -> int:

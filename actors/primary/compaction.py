@@ -7,7 +7,7 @@ from functools import partial
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.primary import PrimaryStateMachine
-from raylite.actors.core.progress import PeerProgress, PeerState
+from raylite.actors.core.progress import PeerProgress, PeerReplicationState
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member
@@ -70,7 +70,7 @@ class CompactionRequester:
         assert self._primary_state_machine.log_history is not None, "a leader has a history"
         is_complete = _was_follower_sent_commit(peer, uploaded)
         (self._followers_to_retry.discard if is_complete else self._followers_to_retry.add)(peer.id)
-        request = m.Compact(
+        request = m.CompactLogRequest(
             self._primary_state_machine.database_id,
             peer.follower_member.incarnation,
             uploaded,
@@ -81,13 +81,13 @@ class CompactionRequester:
         )
 
     def _on_response(self, peer_id: str, uploaded: Bookmark | None, reply: object) -> None:
-        if isinstance(reply, m.Compacted) and uploaded == self._compact_up_to_position:
+        if isinstance(reply, m.CompactLogReply) and uploaded == self._compact_up_to_position:
             self._followers_that_acknowledged.add(peer_id)
 
 
 def _was_follower_sent_commit(peer: PeerProgress, uploaded: Bookmark) -> bool:
     """Return whether the follower was sent the log entry at `uploaded`, and was told that this entry is committed."""
-    if peer.state is not PeerState.STREAMING or peer.sent_commit_position is None:
+    if peer.state is not PeerReplicationState.STREAMING or peer.sent_commit_position is None:
         return False
     return (
         min(peer.sent_commit_position.sequence, peer.position_before_next_chunk.sequence) >= uploaded.sequence

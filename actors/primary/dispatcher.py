@@ -17,16 +17,16 @@ from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import ReadPool, WriterChangeCounters
 from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
-from raylite.actors.scheduler.workers import DatabaseWorkers
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
-from raylite.actors.sqlite.engine import ExtensionFactories
+from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
-from raylite.actors.writer.jobs import InternalWriteJob, JobFactory, WriteJob
+from raylite.actors.writer.jobs import InternalWriteJob, WriteJob, WriteJobFactory
 from raylite.actors.writer.transactions import TransactionManager
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
@@ -65,31 +65,35 @@ class QueryDispatcher:
         service: ActorService,
         replicator: Replicator,
         file: PrimaryDatabaseFile,
-        workers: DatabaseWorkers,
+        workers: DatabaseWorkerThreads,
         handoff: LogChunkHandoffQueue,
         idleness: IdleTimer,
         archiving: ArchiveManager | None,
         cursors: CursorManager,
         report_corruption: Callable[[Exception], None],
-        reader_extensions: ExtensionFactories,
-        job_factories: Mapping[type[Query], JobFactory],
+        reader_extensions: EngineExtensionFactories,
+        job_factories: Mapping[type[Query], WriteJobFactory],
         after_write: Callable[[], None],
     ) -> None:
-        core, config = replicator.core, service.settings.config
-        assert core.query_gate is not None, "the takeover is complete"
+        core, config = replicator.state_machine, service.settings.config
+        assert core.query_response_gate is not None, "the takeover is complete"
         assert core.leader is not None, "the takeover is complete"
         self._database_name, self._commit_wait_gate, self._leader_state = (
-            core.name,
-            core.query_gate,
+            core.database_name,
+            core.query_response_gate,
             core.leader,
         )
-        self._primary_actor, self._response_builder, self._replicator, self._primary_file = (
+        self._primary_actor, self._response_builder, self._replicator, self._database_file = (
             service,
             service.query_responder,
             replicator,
             file,
         )
-        self._chunk_handoff, self._idle_timer, self._archive_manager = handoff, idleness, archiving
+        self._log_chunks_to_replicate_queue, self._idle_timer, self._archive_manager = (
+            handoff,
+            idleness,
+            archiving,
+        )
         self._report_corruption, self._max_query_seconds = report_corruption, config.max_query_seconds
         self._loop, self._cursor_manager = asyncio.get_running_loop(), cursors
         self._pending_responses: dict[ScheduledRequest, DeferredReply[Answer | Failure]] = {}
@@ -101,9 +105,9 @@ class QueryDispatcher:
         self._admitted_query_count = self._active_drain_call_count = 0
         self.rejects_queries_until = 0.0
         self._write_job_factories, self._on_write_job_ended = job_factories, after_write
-        self.writer = Writer(core.name, file, workers, handoff, self, config.transaction_seconds)
+        self.writer = Writer(core.database_name, file, workers, handoff, self, config.transaction_seconds)
         self.read_pool = ReadPool(
-            core.name,
+            core.database_name,
             str(file.database_path),
             config,
             workers,
@@ -112,9 +116,9 @@ class QueryDispatcher:
             on_primary=True,
             extensions=reader_extensions,
         )
-        self.transactions = TransactionManager(core.name, self.writer, idleness, config)
+        self.transaction_manager = TransactionManager(core.database_name, self.writer, idleness, config)
         self.checkpointer = Checkpointer(
-            core.name, file, self.writer, self.read_pool, core.leader, service.spawn
+            core.database_name, file, self.writer, self.read_pool, core.leader, service.spawn
         )
 
     # Requests
@@ -140,7 +144,7 @@ class QueryDispatcher:
             read = ScheduledRequest(query, arrived, seconds)
             response = self._pending_responses[read] = DeferredReply(loop=self._loop)
             if (inline := self.read_pool.try_read_on_event_loop(query, seconds - waited)) is None:
-                read.cursor = self._cursor_manager.prepare(query)
+                read.cursor = self._cursor_manager.create_cursor_if_batched(query)
                 self.read_pool.submit(read)
             else:
                 read.apply_event(RequestEvent.START)
@@ -152,13 +156,15 @@ class QueryDispatcher:
         response = self._pending_responses[write] = DeferredReply(loop=self._loop)
         try:
             if query.transaction:
-                self.transactions.attach_job_to_transaction(write, caller)
+                self.transaction_manager.attach_job_to_transaction(write, caller)
         except TransactionLost as error:
             self.fail_request(write, error)
         else:
-            write.cursor = self._cursor_manager.prepare(query)
+            write.cursor = self._cursor_manager.create_cursor_if_batched(query)
             if write.cursor is not None and write.transaction is not None:
-                write.cursor.on_fetch = partial(self.transactions.keep_alive, write.transaction)
+                write.cursor.on_fetch = partial(
+                    self.transaction_manager.restart_idle_timeout, write.transaction
+                )
             self.writer.submit(write)
         return response
 
@@ -194,14 +200,14 @@ class QueryDispatcher:
         """The queries without a response and the idle transactions, each with its start time."""
         return [
             (one.query, one.arrived_at) for one in self._pending_responses
-        ] + self.transactions.idle_transactions
+        ] + self.transaction_manager.idle_transactions
 
     def on_committed(self) -> None:
         """Start a checkpoint or the next group commit, if one was waiting for the commit index to advance."""
         self.checkpointer.start_if_due()
         self.writer.start_next_job_soon()
 
-    async def drain(self, seconds: float, force: bool) -> bool:
+    async def drain_queries(self, seconds: float, force: bool) -> bool:
         """Reject new queries with an error that clients retry, and wait for queries and transactions to end.
 
         With `force`, wait only for work whose outcome a stop would leave unknown, such as a script or an
@@ -239,19 +245,19 @@ class QueryDispatcher:
         writes = [one for one in (*scripts, *self._internal_write_job_futures) if isinstance(one, WriteJob)]
         for request in writes:
             self.writer.reject_if_queued(
-                request, NotPrimary(self._database_name, self._replicator.core.epoch)
+                request, NotPrimary(self._database_name, self._replicator.state_machine.epoch)
             )
         if force:
             return self._admitted_query_count == len(self._pending_responses) and all(
                 one.is_finished for one in writes
             )
-        return not (self._admitted_query_count or self.transactions.idle_transactions)
+        return not (self._admitted_query_count or self.transaction_manager.idle_transactions)
 
     def stop(self) -> None:
         """Fail every request. Nothing starts or is acknowledged after this call."""
         self.writer.stop()
         self.read_pool.stop()
-        self.transactions.stop()
+        self.transaction_manager.stop()
         reason = "the database's primary stopped before it responded"
         for request in (*self._pending_responses, *self._internal_write_job_futures):
             if isinstance(request, WriteJob):
@@ -273,7 +279,7 @@ class QueryDispatcher:
             if (self._active_drain_call_count or now < self.rejects_queries_until) and not (
                 in_transaction or checks_key
             ):
-                raise NotPrimary(self._database_name, self._replicator.core.epoch)
+                raise NotPrimary(self._database_name, self._replicator.state_machine.epoch)
             if not in_transaction:
                 self._admission_control.raise_if_too_many_queries(
                     self._database_name, self._admitted_query_count
@@ -306,9 +312,9 @@ class QueryDispatcher:
         """Respond to a write job that has run, once its log entry is committed."""
         error = result.execution_result.error
         if request.transaction is not None:
-            self.transactions.on_transaction_query_ended(request.transaction, error)
+            self.transaction_manager.on_transaction_query_ended(request.transaction, error)
         elif isinstance(error, TransactionLost):  # a retried COMMIT; the engine does not know the reason
-            lost = self.transactions.build_transaction_lost_error(request.query)
+            lost = self.transaction_manager.build_transaction_lost_error(request.query)
             result = msgspec.structs.replace(result, execution_result=ExecutionResult([], False, lost))
         self._hold_response_until_committed(request, result)
         self._on_write_job_ended()
@@ -320,7 +326,7 @@ class QueryDispatcher:
         has_run = request.state is RequestState.AWAITING_QUORUM
         request.apply_event(RequestEvent.FAIL)
         if isinstance(request, WriteJob) and request.transaction is not None and not has_run:
-            self.transactions.on_transaction_query_ended(request.transaction, error)
+            self.transaction_manager.on_transaction_query_ended(request.transaction, error)
         self._release_query_admission()
         if request in self._pending_responses:
             self._pending_responses.pop(request).resolve(self._response_builder.build_failure_response(error))
@@ -333,11 +339,13 @@ class QueryDispatcher:
             self.report_corruption(result.execution_result.error)
         if request.is_finished:
             return
-        request.apply_event(RequestEvent.FINISH)
+        request.apply_event(RequestEvent.FINISH_EXECUTION)
         now = boottime()
         release = partial(self._send_held_response, request, result, now)
         self._replicator.hold_response_until_committed(
-            ResponseAwaitingCommit(release, result.position, result.created_log_entry, request.deadline, now)
+            ResponseAwaitingCommit(
+                release, result.newest_seen_log_position, result.created_log_entry, request.deadline, now
+            )
         )
 
     def _send_held_response(
@@ -352,7 +360,7 @@ class QueryDispatcher:
             self.fail_request(request, error)
         if request.is_finished:
             return
-        request.apply_event(RequestEvent.RESPOND)
+        request.apply_event(RequestEvent.SEND_RESPONSE)
         self._release_query_admission()
         if request in self._internal_write_job_futures:
             if not (future := self._internal_write_job_futures.pop(request)).done():
@@ -388,18 +396,18 @@ class QueryDispatcher:
 
         If a commit is in progress, wait for it, at most until `deadline`.
         """
-        return self._primary_file.wait_for_max_visible_position(deadline)
+        return self._database_file.wait_for_max_visible_position(deadline)
 
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return the write connection's `last_insert_rowid()`, `changes()` and `total_changes()`, for reads."""
-        return self._primary_file.engine.change_counters
+        return self._database_file.engine.last_rowid_and_change_counts
 
     def is_committing(self) -> bool:
         """Return whether the writer is running a job or finishing a SQLite commit.
 
         A read could then see committed data that has no entry in the replicated log yet.
         """
-        commits = self._primary_file.engine.commit_notifier
+        commits = self._database_file.engine.commit_notifier
         return self.writer.is_executing or commits.finished_commit_count < commits.started_commit_count
 
     def needs_wal_restart(self) -> bool:
@@ -407,7 +415,9 @@ class QueryDispatcher:
 
         This is False while a transaction is open, because a pause would not help then.
         """
-        return self._primary_file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.open_transaction is None
+        return (
+            self._database_file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.open_transaction is None
+        )
 
     def report_corruption(self, error: Exception) -> None:
         """Report that the database file is corrupt or no longer matches the log."""
@@ -420,9 +430,9 @@ class QueryDispatcher:
         """
         if not self._has_stuck_statement:
             self._has_stuck_statement = True
-            self._chunk_handoff.close()
-            self._primary_actor.crash_soon(error)
+            self._log_chunks_to_replicate_queue.close()
+            self._primary_actor.crash_after_short_delay(error)
 
-    def crash(self, error: BaseException) -> None:
+    def crash_primary_on_bug(self, error: BaseException) -> None:
         """Crash the primary after an unexpected exception, which indicates a bug."""
-        self._primary_actor.environment.crash(error)
+        self._primary_actor.environment.crash_and_restart_actor(error)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raylite.actors.cold.catch_up import open_archive
-from raylite.actors.core.takeover import Takeover
+from raylite.actors.core.takeover import PrimaryTakeover
 from raylite.actors.platform import log
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseFileMetadata
@@ -20,24 +20,28 @@ from raylite.policies.errors import Corrupt, Error
 from raylite.policies.system import Settings, primary_or_replica_directory
 
 
-async def supply_known_commit_to_takeover(takeover: Takeover, service: ActorService, name: str) -> None:
+async def supply_known_commit_to_takeover(
+    takeover: PrimaryTakeover, service: ActorService, name: str
+) -> None:
     """Tell a starting primary's takeover (leader election) the newest entry that is provably committed.
 
     The proof comes from local database files or cold storage. They are read only if the quorum cannot be
     trusted, because its followers have restarted and their disks may have been restored to an older state.
     """
     takeover.is_min_log_position_pending = True
-    while takeover.adopted_log is None:
-        if takeover.awaited_members and takeover.is_min_log_position_pending:
-            takeover.set_min_adoptable_position(await find_newest_committed_entry(service, takeover.database))
+    while takeover.chosen_follower_log is None:
+        if takeover.awaited_absent_members and takeover.is_min_log_position_pending:
+            takeover.set_min_adoptable_position(
+                await find_newest_committed_entry(service, takeover.database_id)
+            )
         await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
-    if takeover.awaited_members:
-        absent = ", ".join(one.follower for one in takeover.awaited_members)
+    if takeover.awaited_absent_members:
+        absent = ", ".join(one.follower for one in takeover.awaited_absent_members)
         text = (
             f"The primary took over without {absent} after other followers restarted. If a follower's disk was "
-            f"restored from a snapshot, acknowledged writes after {takeover.adopted_log.tail} may be missing."
+            f"restored from a snapshot, acknowledged writes after {takeover.chosen_follower_log.tail} may be missing."
         )
-        log.write_event(log.Event("problem", text, "primary", service.region, name, takeover.epoch))
+        log.write_log_event(log.LogEvent("problem", text, "primary", service.region, name, takeover.epoch))
 
 
 async def find_newest_committed_entry(service: ActorService, database_id: str) -> Bookmark | None:
@@ -69,5 +73,7 @@ def _commit_positions_in_local_files(directory: Path) -> list[Bookmark]:
 
 
 def _commit_positions_in_archive(settings: Settings, database_id: str) -> list[Bookmark]:
-    held = open_archive(settings.cold, settings.system_id, database_id).inspect() if settings.cold else None
+    held = (
+        open_archive(settings.cold, settings.system_id, database_id).read_state() if settings.cold else None
+    )
     return [held.newest_restore_point.bookmark] if held else []

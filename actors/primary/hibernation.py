@@ -7,7 +7,7 @@ import contextlib
 from functools import partial
 
 from raylite.actors.core.leader import Leader
-from raylite.actors.ports.actors import InternalRegistryMethods
+from raylite.actors.ports.actors import RegistryMethodsForActors
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
@@ -19,7 +19,7 @@ from raylite.policies.errors import Error, Unreachable
 
 
 async def request_hibernation_when_idle(
-    idleness: IdleTimer, registrar: InternalRegistryMethods, database_id: str, seconds: float
+    idleness: IdleTimer, registrar: RegistryMethodsForActors, database_id: str, seconds: float
 ) -> None:
     """Ask the registry to hibernate the database each time it has been idle for `seconds`. Never returns.
 
@@ -51,7 +51,7 @@ async def upload_log_and_check_quiescent(leader: Leader, archiving: ArchiveManag
     if archiving is not None:
         try:
             async with asyncio.timeout(limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS):
-                await archiving.flush(position)
+                await archiving.upload_log_through(position)
         except (TimeoutError, Unreachable):
             return False
     return not leader.commit_index.uncommitted_chunk_count and leader.commit_position == position
@@ -87,7 +87,7 @@ class QuiescedPrimaryRestartTimer:
             )
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(
-                limits.RESTART_AFTER_QUIESCE_SECONDS, self._primary.environment.crash, error
+                limits.RESTART_AFTER_QUIESCE_SECONDS, self._primary.environment.crash_and_restart_actor, error
             )
 
     def close(self) -> None:

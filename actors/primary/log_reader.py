@@ -29,7 +29,9 @@ class LogReader:
         self._primary_state_machine, self._get_follower_link = core, link
         self._unresponsive_followers: set[Member] = set()
 
-    async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.PositionNotFound:
+    async def read(
+        self, after: Bookmark, *, committed: bool = False
+    ) -> m.ReadChunksReply | m.PositionNotFound:
         """Return the chunks after a position from any follower, or `PositionNotFound` if no reachable follower has it.
 
         The result is empty only if no follower has more. A follower that hangs gets only a share of the timeout, and is
@@ -53,9 +55,9 @@ class LogReader:
 
     async def _read_from_any_follower(
         self, after: Bookmark, committed: bool
-    ) -> m.Chunks | m.PositionNotFound:
+    ) -> m.ReadChunksReply | m.PositionNotFound:
         while True:
-            best_reply: m.Chunks | m.PositionNotFound | None = None
+            best_reply: m.ReadChunksReply | m.PositionNotFound | None = None
             leader = self._primary_state_machine.leader
             agreeing, agreed = (
                 (leader.followers_with_matching_log, leader.chunk_window.start_position)
@@ -66,7 +68,7 @@ class LogReader:
                 if isinstance(best_reply, m.PositionNotFound) and member in self._unresponsive_followers:
                     break
                 reply = await self._read_from_follower(member, after)
-                if isinstance(reply, m.Chunks):
+                if isinstance(reply, m.ReadChunksReply):
                     if committed and reply.chunks:
                         reply = await self._filter_out_uncommitted_chunks(after, reply, agreed)
                         if (
@@ -86,8 +88,8 @@ class LogReader:
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
     async def _filter_out_uncommitted_chunks(
-        self, after: Bookmark, reply: m.Chunks, agreed: Bookmark
-    ) -> m.Chunks:
+        self, after: Bookmark, reply: m.ReadChunksReply, agreed: Bookmark
+    ) -> m.ReadChunksReply:
         """Return a follower's reply without the log chunks that are not committed.
 
         The chunks follow the position `after`. The follower's log is known to match the leader's up to
@@ -104,9 +106,9 @@ class LogReader:
     async def _read_from_follower(self, member: Member, after: Bookmark) -> WireMessage | None:
         connection = self._get_follower_link(member).connection
         if connection is None:
-            self._get_follower_link(member).request_connection()
+            self._get_follower_link(member).trigger_reconnect_attempt()
             return None
-        request = m.ReadChunks(
+        request = m.ReadChunksRequest(
             self._primary_state_machine.database_id,
             member.incarnation,
             after,

@@ -16,9 +16,9 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.primary import PrimaryPhase
 from raylite.actors.core.progress import follower_peer_id
-from raylite.actors.core.takeover import Takeover
+from raylite.actors.core.takeover import PrimaryTakeover
 from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.actors import InternalRegistryMethods
+from raylite.actors.ports.actors import RegistryMethodsForActors
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.stream.codec import WireMessage
 from raylite.policies import limits
@@ -41,7 +41,7 @@ class _MembershipReviewTimer:
 
     def __init__(self, replicator: Replicator) -> None:
         self._reviews_only_on_request, self.review_requested_event = (
-            replicator.core.omits_periodic_heartbeats,
+            replicator.state_machine.omits_periodic_heartbeats,
             asyncio.Event(),
         )
         replicator.membership_review_wakeups.append(self.review_requested_event)
@@ -59,33 +59,33 @@ class FollowerReplacer:
     The registry chooses the new followers. `registered` is the membership that the registry is known to have.
 
     Attributes:
-        problem: Why a follower could not be replaced, or "".
+        problem_message: Why a follower could not be replaced, or "".
     """
 
     def __init__(
         self,
         replicator: Replicator,
-        registrar: InternalRegistryMethods,
+        registrar: RegistryMethodsForActors,
         send_request: RequestSender,
         registered: Members | None = None,
     ) -> None:
         self._replicator, self._registry_client, self._send_request = replicator, registrar, send_request
-        self._requested_replacements: dict[str, str] = {}
+        self._requested_replacement_by_follower: dict[str, str] = {}
         self._failed_replacement_candidates: set[str] = set()
         self._membership_known_to_registry = registered
         self._membership_review_timer = _MembershipReviewTimer(replicator)
-        self.problem = ""
+        self.problem_message = ""
 
     async def run(self) -> None:
         """Periodically replace followers that are dead or that an operator has named, until cancelled."""
         while True:
             if (
-                self._requested_replacements
-                or self._membership_known_to_registry != self._replicator.core.members
+                self._requested_replacement_by_follower
+                or self._membership_known_to_registry != self._replicator.state_machine.members
             ):
                 self._membership_review_timer.review_requested_event.set()
             await self._membership_review_timer.wait_for_next_review()
-            leader = self._replicator.core.leader
+            leader = self._replicator.state_machine.leader
             if leader is not None and not leader.members.incoming:
                 await self._replace_follower_if_needed(leader)
 
@@ -109,12 +109,12 @@ class FollowerReplacer:
                 f"replacing {follower} with {other}",
                 f"Choose another replacement, because {other} is already a follower of this database.",
             )
-        self._requested_replacements[follower], self.problem = other, ""
+        self._requested_replacement_by_follower[follower], self.problem_message = other, ""
         self._membership_review_timer.review_requested_event.set()
         try:
             async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS):
                 while follower in self._follower_names():
-                    if self.problem:
+                    if self.problem_message:
                         raise self._build_replacement_error(follower)
                     await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 20)
         except TimeoutError:
@@ -124,27 +124,29 @@ class FollowerReplacer:
                 "The replacement may still complete. Check `raylite status` before you try again.",
             ) from None
         finally:
-            self._requested_replacements.pop(follower, None)
+            self._requested_replacement_by_follower.pop(follower, None)
         return next(iter(self._follower_names() - before), "")
 
     def _build_replacement_error(self, follower: str) -> Unreachable:
         """Return the `Unreachable` error that says why this follower cannot be replaced."""
         what = f"cannot replace {follower}"
-        if self.problem == _describe_no_spare_follower(follower):
+        if self.problem_message == _describe_no_spare_follower(follower):
             return Unreachable(what, _NO_SPARE_FOLLOWER_MESSAGE, f"{_NO_SPARE_FOLLOWER_ADVICE}.")
-        return Unreachable(what, self.problem)
+        return Unreachable(what, self.problem_message)
 
     def _follower_names(self) -> set[str]:
-        leader = self._replicator.core.leader
-        if leader is None or self._replicator.core.phase is PrimaryPhase.OVER:
-            raise NotPrimary(self._replicator.core.name, self._replicator.core.epoch)
+        leader = self._replicator.state_machine.leader
+        if leader is None or self._replicator.state_machine.phase is PrimaryPhase.OVER:
+            raise NotPrimary(
+                self._replicator.state_machine.database_name, self._replicator.state_machine.epoch
+            )
         return {one.follower for one in leader.members.all_members}
 
     async def _replace_follower_if_needed(self, leader: Leader) -> None:
         try:
             if self._membership_known_to_registry != leader.members:
                 members = leader.members
-                await self._registry_client.record_members(leader.database, members)
+                await self._registry_client.record_raft_membership(leader.database_id, members)
                 self._membership_known_to_registry = members
             outgoing, now = self._member_to_replace(leader), boottime()
             if outgoing is None and leader.pending_member_replacement is not None:
@@ -153,14 +155,14 @@ class FollowerReplacer:
                     newcomer, now
                 ):
                     self._replicator.abandon_membership_change()
-            self.problem = await self._start_replacement(leader, outgoing) if outgoing else ""
+            self.problem_message = await self._start_replacement(leader, outgoing) if outgoing else ""
         except Error as error:
-            self.problem = error.summary
+            self.problem_message = error.summary
 
     def _member_to_replace(self, leader: Leader) -> Member | None:
         """Return the member to replace: one that an operator has named, or else the one that is silent longest."""
         current, now = leader.members.current, boottime()
-        wanted = [one for one in current if one.follower in self._requested_replacements]
+        wanted = [one for one in current if one.follower in self._requested_replacement_by_follower]
         if wanted or not leader.voters.has_responsive_quorum(now):
             return wanted[0] if wanted else None
 
@@ -177,7 +179,7 @@ class FollowerReplacer:
 
         Return the reason if the replacement cannot start, or else "".
         """
-        wanted = self._requested_replacements.get(outgoing.follower, "")
+        wanted = self._requested_replacement_by_follower.get(outgoing.follower, "")
         if leader.pending_member_replacement is not None:
             former, newcomer = leader.pending_member_replacement
             is_another = former == outgoing and wanted not in ("", newcomer.follower)
@@ -188,18 +190,18 @@ class FollowerReplacer:
         if not name:
             return _describe_no_spare_follower(outgoing.follower)
         try:
-            reply = await self._send_request(name, m.Join(leader.database))
+            reply = await self._send_request(name, m.CreateLogRequest(leader.database_id))
         except Error:
             self._failed_replacement_candidates.add(name)
             raise
-        if isinstance(reply, m.Joined):
+        if isinstance(reply, m.CreateLogReply):
             self._replicator.replace_member(outgoing, Member(name, reply.incarnation))
         return ""
 
     async def _choose_replacement_follower(self, leader: Leader, outgoing: Member) -> str:
         stay = [one.follower for one in leader.members.current if one != outgoing]
         response = await self._registry_client.choose_replacement_follower(
-            leader.database, stay, (outgoing.follower, *self._failed_replacement_candidates)
+            leader.database_id, stay, (outgoing.follower, *self._failed_replacement_candidates)
         )
         if not response:
             self._failed_replacement_candidates.clear()
@@ -210,7 +212,7 @@ RequestSender = Callable[[str, WireMessage], Awaitable[WireMessage | None]]
 """Sends one request to the named actor and returns its response. Raises an `Error`."""
 
 
-class MemberDiscovery:
+class RaftMembershipDiscovery:
     """Finds a database's current followers while a new primary is trying to win a quorum.
 
     The primary starts with the registry's record of the membership, but followers may have rejoined or been
@@ -218,9 +220,13 @@ class MemberDiscovery:
     """
 
     def __init__(
-        self, takeover: Takeover, registrar: InternalRegistryMethods, send_request: RequestSender
+        self, takeover: PrimaryTakeover, registrar: RegistryMethodsForActors, send_request: RequestSender
     ) -> None:
-        self._takeover, self._registry_client, self._send_request = takeover, registrar, send_request
+        self._leader_takeover_state, self._registry_client, self._send_request = (
+            takeover,
+            registrar,
+            send_request,
+        )
 
     async def run(self) -> None:
         """Periodically read the membership from the followers' logs, until a quorum has accepted the primary."""
@@ -231,25 +237,32 @@ class MemberDiscovery:
             inspections = (self._fetch_log_status(one) for one in sorted(await self._follower_names()))
             holdings = [one for one in await asyncio.gather(*inspections) if one is not None]
             if holdings:
-                newest = max(holdings, key=lambda one: (one.tail.epoch, one.tail.sequence))
-                self._takeover.update_members(newest.members)
+                newest = max(
+                    holdings,
+                    key=lambda one: (one.last_entry_position.epoch, one.last_entry_position.sequence),
+                )
+                self._leader_takeover_state.update_members(newest.members)
 
     def _has_takeover_succeeded(self) -> bool:
-        return self._takeover.adopted_log is not None
+        return self._leader_takeover_state.chosen_follower_log is not None
 
     async def _follower_names(self) -> set[str]:
-        known: tuple[Member, ...] = self._takeover.members.all_members
+        known: tuple[Member, ...] = self._leader_takeover_state.members.all_members
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.MEMBERSHIP_LOOKUP_DELAY_SECONDS):
-                registered = await self._registry_client.members_of(self._takeover.database)
+                registered = await self._registry_client.recorded_raft_membership(
+                    self._leader_takeover_state.database_id
+                )
                 known += registered.all_members if registered else ()
         return {one.follower for one in known}
 
-    async def _fetch_log_status(self, follower: str) -> m.LogStatus | None:
+    async def _fetch_log_status(self, follower: str) -> m.LogStatusReply | None:
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.MEMBERSHIP_LOOKUP_DELAY_SECONDS):
-                response = await self._send_request(follower, m.InspectLog(self._takeover.database))
-                return response if isinstance(response, m.LogStatus) else None
+                response = await self._send_request(
+                    follower, m.LogStatusRequest(self._leader_takeover_state.database_id)
+                )
+                return response if isinstance(response, m.LogStatusReply) else None
         return None
 
 
@@ -269,7 +282,7 @@ class FollowerRejoiner:
         """Periodically rejoin a follower that has lost its log, until cancelled."""
         while True:
             await self._membership_review_timer.wait_for_next_review()
-            leader = self._replicator.core.leader
+            leader = self._replicator.state_machine.leader
             if leader is not None and not leader.members.incoming:
                 lost = self._member_to_rejoin(leader)
                 in_progress = leader.pending_member_replacement and leader.is_new_follower_progressing(
@@ -300,10 +313,10 @@ class FollowerRejoiner:
 
     async def _rejoin_member(self, leader: Leader, lost: Member) -> None:
         try:
-            reply = await self._replicator.send_request(lost, m.Join(leader.database))
+            reply = await self._replicator.send_request(lost, m.CreateLogRequest(leader.database_id))
         except Error:
             return
-        if isinstance(reply, m.Joined):
+        if isinstance(reply, m.CreateLogReply):
             self._replicator.replace_member(lost, Member(lost.follower, reply.incarnation))
 
 

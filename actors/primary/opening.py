@@ -18,8 +18,10 @@ from raylite.policies.errors import Corrupt, NotPrimary, StorageFull, Unreachabl
 from raylite.policies.query import Answer, Failure, Query
 
 
-class StartupGate:
-    """Holds requests while a primary opens its database, then routes them to its dispatcher. Implements `JobRunner`.
+class StartupRequestGate:
+    """Holds requests while a primary opens its database, then routes them to its dispatcher.
+
+    Implements `InternalWriteJobRunner`.
 
     A primary is open once its first entry is committed and its file is up to date.
 
@@ -29,30 +31,30 @@ class StartupGate:
         epoch: Returns the primary's epoch, or 0 before it has one.
 
     Attributes:
-        open_error: Why the last attempt to open the database failed, or None.
+        database_open_error: Why the last attempt to open the database failed, or None.
     """
 
     def __init__(self, database: str, database_id: str, epoch: Callable[[], int]) -> None:
         self._database_name, self._database_id, self._get_epoch = database, database_id, epoch
         self._startup_ended_event = asyncio.Event()
-        self._dispatcher: QueryDispatcher | None = None
+        self._query_dispatcher: QueryDispatcher | None = None
         self._rejects_queries_until = 0.0
-        self.open_error: StorageFull | Unreachable | None = None
+        self.database_open_error: StorageFull | Unreachable | None = None
 
     def on_open_failed(self, problem: StorageFull | Unreachable) -> None:
         """Record why the database cannot be opened for now. The primary tries again."""
-        self.open_error = problem
+        self.database_open_error = problem
         self._startup_ended_event.set()
 
     def on_opened(self, dispatcher: QueryDispatcher) -> None:
         """Route requests to the dispatcher from now on."""
-        self.open_error, self._dispatcher = None, dispatcher
+        self.database_open_error, self._query_dispatcher = None, dispatcher
         dispatcher.rejects_queries_until = self._rejects_queries_until
         self._startup_ended_event.set()
 
     def close(self) -> None:
         """Reject all requests from now on, because the primary is fenced or is stopping."""
-        self._dispatcher = None
+        self._query_dispatcher = None
         self._startup_ended_event.set()
 
     async def wait_until_primary_is_open(self, seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS) -> None:
@@ -63,13 +65,15 @@ class StartupGate:
             async with asyncio.timeout(seconds):
                 await self._startup_ended_event.wait()
 
-    async def drain(self, seconds: float, force: bool) -> bool:
-        """Reject new queries, and return whether the running queries ended in time. See `QueryDispatcher.drain`.
+    async def drain_queries(self, seconds: float, force: bool) -> bool:
+        """Reject new queries, and return whether the running queries ended in time.
+
+        See `QueryDispatcher.drain_queries`.
 
         A primary that is not open yet returns True at once, and starts in the drained state.
         """
-        if self._dispatcher is not None:
-            return await self._dispatcher.drain(seconds, force)
+        if self._query_dispatcher is not None:
+            return await self._query_dispatcher.drain_queries(seconds, force)
         self._rejects_queries_until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS
         return True
 
@@ -112,8 +116,8 @@ class StartupGate:
 
         Raises the error of the last failed attempt to open the database, or else `NotPrimary` if it is not open.
         """
-        if self.open_error is not None:
-            raise self.open_error
-        if self._dispatcher is None or database != self._database_id:
+        if self.database_open_error is not None:
+            raise self.database_open_error
+        if self._query_dispatcher is None or database != self._database_id:
             raise NotPrimary(self._database_name, self._get_epoch())
-        return self._dispatcher
+        return self._query_dispatcher

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from raylite.actors.core.chunk import parse_chunk_metadata
 from raylite.actors.core.entry_writer import NewlyWrittenChunk, WalChunk
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.window import ChunkWindow
+from raylite.actors.core.window import RecentLogChunkWindow
 from raylite.actors.platform import threads
-from raylite.actors.platform.executor import DaemonExecutor
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.platform.executor import DaemonThreadPoolExecutor
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies.errors import Corrupt
 
-_wal_chunk_read_executor = DaemonExecutor(2, "chunks")
+_wal_chunk_read_executor = DaemonThreadPoolExecutor(2, "chunks")
 """The threads that read chunks from the WAL for replication.
 
 Heartbeats queue behind these reads, so no file copy or export may use the threads.
@@ -33,10 +33,10 @@ class PeerOutbox:
 
     def __init__(
         self,
-        window: ChunkWindow,
+        window: RecentLogChunkWindow,
         send: SendAppendCallback,
         missing: LogChunksUnavailableCallback,
-        spawn: SpawnTask,
+        spawn: SpawnTaskCallback,
     ) -> None:
         self._recent_log_chunks, self._send_append, self._on_log_chunks_unavailable, self._spawn_task = (
             window,
@@ -50,7 +50,7 @@ class PeerOutbox:
     def send_or_queue(self, ship: SendAppend) -> None:
         """Send an append message now, or queue it if its chunks must be read from disk or other messages wait."""
         if not self._queued_appends and (
-            ship.first_chunk_ordinal >= self._recent_log_chunks.first_ordinal
+            ship.first_chunk_ordinal >= self._recent_log_chunks.first_chunk_ordinal
             or ship.first_chunk_ordinal == ship.end_chunk_ordinal
         ):
             made = self._recent_log_chunks.chunks_in_range(ship.first_chunk_ordinal, ship.end_chunk_ordinal)
@@ -92,10 +92,10 @@ class PeerOutbox:
         """
         chunks: list[bytes] = []
         for ordinal in range(ship.first_chunk_ordinal, ship.end_chunk_ordinal):
-            if ordinal < self._recent_log_chunks.first_ordinal:
+            if ordinal < self._recent_log_chunks.first_chunk_ordinal:
                 return None
             made, before = (
-                self._recent_log_chunks.chunk_at(ordinal),
+                self._recent_log_chunks.chunk_at_ordinal(ordinal),
                 self._recent_log_chunks.position_before_chunk(ordinal),
             )
             assert isinstance(made, NewlyWrittenChunk), "the window holds only this primary's chunks"

@@ -16,17 +16,17 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
-from raylite.actors.core.takeover import AdoptedLog
+from raylite.actors.core.takeover import LogChosenAtTakeover
 from raylite.actors.features.calls.jobs import FunctionCallJobFactory
 from raylite.actors.features.calls.run import FunctionCallContext
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS, WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.imports import PrimaryImportExportHandler
 from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.vectors.indexing import VectorIndexScheduler
-from raylite.actors.hosting import ProcessContext
+from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.platform.machine import boottime, token_hex, wall_seconds, wall_us
 from raylite.actors.platform.shutdown import RunOnceShutdown
-from raylite.actors.ports.actors import InternalRegistryMethods
+from raylite.actors.ports.actors import RegistryMethodsForActors
 from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.committed_log import CommittedLog
@@ -37,9 +37,9 @@ from raylite.actors.primary.hibernation import (
     request_hibernation_when_idle,
     upload_log_and_check_quiescent,
 )
-from raylite.actors.primary.members import FollowerRejoiner, FollowerReplacer, MemberDiscovery
-from raylite.actors.primary.opening import StartupGate
-from raylite.actors.primary.replay import ArchiveReplay, recover_database_file
+from raylite.actors.primary.members import FollowerRejoiner, FollowerReplacer, RaftMembershipDiscovery
+from raylite.actors.primary.opening import StartupRequestGate
+from raylite.actors.primary.replay import ArchivedLogReplayer, recover_database_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.primary.resolution import LogConflictResolver
 from raylite.actors.primary.restore_check import PeriodicRestoreCheck
@@ -47,7 +47,7 @@ from raylite.actors.primary.startup import create_primary_state_machine, recover
 from raylite.actors.primary.status import primary_status
 from raylite.actors.primary.time_travel import TimeTravel
 from raylite.actors.scheduler.cursors import CursorManager
-from raylite.actors.scheduler.workers import DatabaseWorkers
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
@@ -71,10 +71,10 @@ from raylite.policies.errors import (
 )
 from raylite.policies.features.calls import Call
 from raylite.policies.features.transfer import TransferRequest
-from raylite.policies.query import Answer, Failure, Query, Watch
+from raylite.policies.query import Answer, Failure, LongPollOptions, Query
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
-from raylite.policies.system import PrimaryConfig, Settings, primary_name, primary_or_replica_directory
+from raylite.policies.system import PrimaryConfig, Settings, primary_actor_name, primary_or_replica_directory
 
 
 class Primary(ActorService):
@@ -88,11 +88,11 @@ class Primary(ActorService):
         config: PrimaryConfig,
         settings: Settings,
         environment: ActorEnvironment,
-        hosting: ProcessContext | None = None,
+        hosting: SharedProcessResources | None = None,
     ) -> None:
         self.config = config
-        self.process_context = hosting or ProcessContext.for_dedicated_actor(
-            config.database, settings.config, environment.crash
+        self.process_context = hosting or SharedProcessResources.for_dedicated_actor(
+            config.database, settings.config, environment.crash_and_restart_actor
         )
         super().__init__(
             self._actor_name(),
@@ -102,32 +102,32 @@ class Primary(ActorService):
             primary=True,
             host=self.process_context.host,
         )
-        self._chunk_handoff = LogChunkHandoffQueue(self._replicate_log_chunks)
-        self._database_worker_threads = DatabaseWorkers(
-            config.database, environment.crash, self.process_context.sql_resources
+        self._log_chunks_to_replicate_queue = LogChunkHandoffQueue(self._replicate_log_chunks)
+        self._database_worker_threads = DatabaseWorkerThreads(
+            config.database, environment.crash_and_restart_actor, self.process_context.sql_resources
         )
         self._database_directory: DatabaseDirectory | None = None
         self.replicator: Replicator | None = None
         self._log_entry_writer: LogEntryWriter | None = None
-        self._primary_file: PrimaryDatabaseFile | None = None
+        self._database_file: PrimaryDatabaseFile | None = None
         self.archive_manager: ArchiveManager | None = None
-        self._dispatcher: QueryDispatcher | None = None
+        self._query_dispatcher: QueryDispatcher | None = None
         self._accepts_queries = False
         self._import_export_handler: PrimaryImportExportHandler | None = None
         self._function_call_job_factory: FunctionCallJobFactory | None = None
-        self._cursors: CursorManager | None = None
+        self._cursor_manager: CursorManager | None = None
         self._follower_replacer: FollowerReplacer | None = None
         self._periodic_restore_check: PeriodicRestoreCheck | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
-        self._opened_at, self._persistent_corruption_message = 0.0, ""
+        self._database_opened_at, self._persistent_corruption_message = 0.0, ""
         self._was_file_rebuilt_after_corruption = False
         self._restart_after_quiesce_timer, self._run_once_shutdown = (
             QuiescedPrimaryRestartTimer(self),
             RunOnceShutdown(),
         )
         self._database_file_generation: DatabaseFileGeneration | None = None
-        self._startup_gate = StartupGate(config.database, config.database_id, self._current_epoch)
+        self._startup_gate = StartupRequestGate(config.database, config.database_id, self._current_epoch)
         self.time_travel = TimeTravel(
             config.database,
             config.database_id,
@@ -142,7 +142,7 @@ class Primary(ActorService):
         self.spawn(self._start())
 
     def _actor_name(self) -> str:
-        return primary_name(self.config.database)
+        return primary_actor_name(self.config.database)
 
     # Requests
 
@@ -155,32 +155,34 @@ class Primary(ActorService):
                 if payload.watch is not None:
                     return self._submit_live_query(payload, payload.watch)
                 is_usual = payload.database == self.config.database_id and not payload.at
-                if self._dispatcher and self._accepts_queries and is_usual:
+                if self._query_dispatcher and self._accepts_queries and is_usual:
                     if not self.runs_in_host_actor:
-                        response = self._dispatcher.submit(payload, caller=connection)
+                        response = self._query_dispatcher.submit(payload, caller=connection)
                     else:
-                        response = self._submit_query_on_hosted_primary(self._dispatcher, payload, connection)
+                        response = self._submit_query_on_hosted_primary(
+                            self._query_dispatcher, payload, connection
+                        )
                     return response.result() if response.done() else response
                 return self._run_query_when_database_open(payload, connection)
-            case m.Follow(database=self.config.database_id) if (
+            case m.ReplicaSubscribeRequest(database_id=self.config.database_id) if (
                 connection is not None and self.replicator is not None
             ):
                 self.replicator.start_replica_stream(connection, payload)
                 return None
-            case m.ReadChunks(database=self.config.database_id):
-                return self._check_replica_position_in_log(payload.after)
+            case m.ReadChunksRequest(database_id=self.config.database_id):
+                return self._check_replica_position_in_log(payload.after_position)
             case _ if isinstance(payload, CursorRequest):
-                if self._cursors is None:
+                if self._cursor_manager is None:
                     raise NotPrimary(self.config.database, self._current_epoch())
                 self.idle_timer.reset()
-                return self._cursors.handle_request(payload)
+                return self._cursor_manager.handle_request(payload)
             case _ if isinstance(payload, TransferRequest) and self._import_export_handler is not None:
                 self.idle_timer.reset()
                 return self._import_export_handler.handle_request(payload, connection)
             case _:
                 raise NotPrimary(self.config.database, self._current_epoch())
 
-    def _submit_live_query(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
+    def _submit_live_query(self, query: Query, watch: LongPollOptions) -> Awaitable[Answer | Failure]:
         if query.database != self.config.database_id:
             raise NotPrimary(self.config.database, self._current_epoch())
         self.idle_timer.reset()
@@ -196,9 +198,14 @@ class Primary(ActorService):
 
     def _get_commit_position_and_history(self) -> tuple[Bookmark, LogHistory]:
         """Return the commit index and the log's history for live queries, or raise if the primary is not open."""
-        position, history = self.position, self.replicator.core.log_history if self.replicator else None
+        position, history = (
+            self.position,
+            self.replicator.state_machine.log_history if self.replicator else None,
+        )
         if not self._accepts_queries or position is None or history is None:
-            raise self._startup_gate.open_error or NotPrimary(self.config.database, self._current_epoch())
+            raise self._startup_gate.database_open_error or NotPrimary(
+                self.config.database, self._current_epoch()
+            )
         return position, history
 
     def _submit_query_on_hosted_primary(
@@ -217,7 +224,7 @@ class Primary(ActorService):
             self.replicator.on_query_rejected()
             raise
 
-    async def up(self) -> None:
+    async def wait_until_started(self) -> None:
         """Wait until the database is open or an attempt to open it has failed.
 
         Return after `ACTOR_START_TIMEOUT_SECONDS` at the latest.
@@ -226,52 +233,52 @@ class Primary(ActorService):
 
     async def check(self) -> DatabaseFileCheck:
         """Check the database file's integrity on the writer's thread. Raises `NotPrimary` until the file is open."""
-        if self._primary_file is None or self._dispatcher is None:
+        if self._database_file is None or self._query_dispatcher is None:
             raise NotPrimary(self.config.database, 0)
-        return await self._dispatcher.writer.run_maintenance(
-            partial(self._primary_file.check_integrity, self.name, self.region)
+        return await self._query_dispatcher.writer.run_maintenance(
+            partial(self._database_file.check_integrity, self.name, self.region)
         )
 
     def queries_in_progress(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress, idle transactions and running cursors, each with its start time."""
-        in_flight = self._dispatcher.queries_in_flight if self._dispatcher else ()
+        in_flight = self._query_dispatcher.queries_in_flight if self._query_dispatcher else ()
         return (
             *self.idle_timer.queries_in_progress.values(),
             *in_flight,
-            *(self._cursors.running_queries if self._cursors else ()),
+            *(self._cursor_manager.running_queries if self._cursor_manager else ()),
         )
 
-    async def cancel(self, number: int) -> None:
+    async def cancel_query(self, number: int) -> None:
         """Cancel the query with this number, or roll back the idle transaction that it began."""
-        await super().cancel(number)
-        if self._dispatcher is not None:
-            self._dispatcher.transactions.cancel(number)
+        await super().cancel_query(number)
+        if self._query_dispatcher is not None:
+            self._query_dispatcher.transaction_manager.cancel_by_query_id(number)
 
     async def status(self) -> ActorStatus:
         """Return the primary's state and problems."""
         full = (
-            self._dispatcher.checkpointer.disk_full_error
-            if self._dispatcher
-            else self._startup_gate.open_error
+            self._query_dispatcher.checkpointer.disk_full_error
+            if self._query_dispatcher
+            else self._startup_gate.database_open_error
         )
         found = primary_status(
             self.name,
             self.region,
-            self.replicator.core if self.replicator else None,
-            self._primary_file.wal_bytes if self._primary_file else 0,
+            self.replicator.state_machine if self.replicator else None,
+            self._database_file.wal_bytes if self._database_file else 0,
             self.archive_manager.upload_state() if self.archive_manager else None,
             self._periodic_restore_check.seconds_since_last_check if self._periodic_restore_check else None,
             [
                 *self.listen_port_errors(),
                 describe_error_for_status(full) if full else "",
                 self._persistent_corruption_message,
-                self._follower_replacer.problem if self._follower_replacer else "",
-                self._periodic_restore_check.problem if self._periodic_restore_check else "",
+                self._follower_replacer.problem_message if self._follower_replacer else "",
+                self._periodic_restore_check.problem_message if self._periodic_restore_check else "",
             ],
             self.idle_timer.idle_seconds,
             self.query_responder.overall_query_statistics,
         )
-        size = self._primary_file.engine.last_known_database_bytes if self._primary_file else 0
+        size = self._database_file.engine.last_known_database_bytes if self._database_file else 0
         return msgspec.structs.replace(found, database_bytes=size, under_way=len(self.queries_in_progress()))
 
     async def _run_query_when_database_open(
@@ -279,7 +286,7 @@ class Primary(ActorService):
     ) -> Answer | Failure:
         """Respond to a time-travel query, or to a query that arrived before the primary was open."""
         began = boottime()
-        with self.idle_timer.track_query(query):
+        with self.idle_timer.mark_busy_during_query(query):
             await self._startup_gate.wait_until_primary_is_open(
                 min(query.seconds, limits.PRIMARY_OPEN_WAIT_SECONDS)
             )
@@ -287,16 +294,17 @@ class Primary(ActorService):
                 if self.replicator is not None:
                     self.replicator.renew_lease()
                 execution, goal = await self.time_travel.query_past_state(
-                    query, self._cursors.prepare(query) if self._cursors else None
+                    query,
+                    self._cursor_manager.create_cursor_if_batched(query) if self._cursor_manager else None,
                 )
                 return self.query_responder.build_response(query, execution, goal, began)
-        if self._startup_gate.open_error is not None:
-            return self.query_responder.build_failure_response(self._startup_gate.open_error)
+        if self._startup_gate.database_open_error is not None:
+            return self.query_responder.build_failure_response(self._startup_gate.database_open_error)
         return await self._startup_gate.submit(query, boottime() - began, caller)
 
     async def _check_replica_position_in_log(
         self, position: Bookmark
-    ) -> m.Chunks | m.PositionNotFound | None:
+    ) -> m.ReadChunksReply | m.PositionNotFound | None:
         """Check a starting replica's position. Return None if the log contains it.
 
         Otherwise return the followers' response to a read from that position.
@@ -306,15 +314,15 @@ class Primary(ActorService):
         return (
             None
             if await CommittedLog(self.replicator).contains_position(position)
-            else await self.replicator.read_log(position)
+            else await self.replicator.read_log_from_followers(position)
         )
 
-    def registry_client(self) -> InternalRegistryMethods:
+    def registry_client(self) -> RegistryMethodsForActors:
         """Return the client through which this primary calls the registry.
 
         The primary of the registry's own database overrides this, because it runs inside the registry.
         """
-        return self.environment.peers.internal_registry_proxy()
+        return self.environment.actor_client.registry_proxy_for_actors()
 
     # Inspection and repair, for the registry and for operators
 
@@ -325,7 +333,7 @@ class Primary(ActorService):
             raise NotPrimary(self.config.database, 0)
         return await self._follower_replacer.replace(follower, other)
 
-    async def current_members(self) -> tuple[str, ...]:
+    async def current_follower_names(self) -> tuple[str, ...]:
         """Return the names of the followers, or () if the primary has no lease or the membership is changing.
 
         Unlike `status`, this renews the lease of a primary in a host actor, which lets it expire while idle.
@@ -340,7 +348,7 @@ class Primary(ActorService):
             return ()
         return tuple(one.follower for one in leader.members.current)
 
-    async def flush(self) -> None:
+    async def flush_to_cold_storage(self) -> None:
         """Return once cold storage holds every committed entry, or at once if cold storage is off.
 
         Raises `NotPrimary` if this primary does not open, and `Unreachable` if the upload fails or times out.
@@ -350,8 +358,10 @@ class Primary(ActorService):
         await self._startup_gate.wait_until_primary_is_open()
         leader = self._leader_state()
         if leader is None or self.archive_manager is None:
-            raise self._startup_gate.open_error or NotPrimary(self.config.database, self._current_epoch())
-        await self.archive_manager.flush(leader.commit_position)
+            raise self._startup_gate.database_open_error or NotPrimary(
+                self.config.database, self._current_epoch()
+            )
+        await self.archive_manager.upload_log_through(leader.commit_position)
 
     async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
         """Accept the loss of committed entries that this primary's log lacks, and reset conflicting followers.
@@ -393,7 +403,7 @@ class Primary(ActorService):
         """Return the oldest and the newest state that time travel can read."""
         return await self.time_travel.require_matching_database_id(database_id).restorable_range()
 
-    async def prepare(self, database_id: str, bookmark: str) -> None:
+    async def download_past_state(self, database_id: str, bookmark: str) -> None:
         """Load the database's past state at a bookmark into this node's cache, for a time-travel read or restore."""
         await self.time_travel.require_matching_database_id(database_id).cache_past_state_file(bookmark)
 
@@ -411,7 +421,7 @@ class Primary(ActorService):
             fork_id, bookmark
         )
 
-    async def verify(self, database_id: str) -> Verified:
+    async def verify_cold_storage_restore(self, database_id: str) -> Verified:
         """Compare the database with a restore from cold storage. This counts as the periodic restore check."""
         found = await self.time_travel.require_matching_database_id(database_id).verify_restore()
         if self._periodic_restore_check is not None:
@@ -434,7 +444,7 @@ class Primary(ActorService):
         self._import_export_handler = PrimaryImportExportHandler(
             self.name, self.region, spool, self._startup_gate
         )
-        self._cursors = CursorManager(
+        self._cursor_manager = CursorManager(
             config.database,
             spool.folder,
             self.settings.config,
@@ -443,7 +453,7 @@ class Primary(ActorService):
         )
         self.idle_timer.is_busy_callbacks += (
             self._import_export_handler.has_open_transfers,
-            self._cursors.has_open_cursors,
+            self._cursor_manager.has_open_cursors,
         )
         core = create_primary_state_machine(
             config,
@@ -453,10 +463,12 @@ class Primary(ActorService):
         )
         self.replicator = Replicator(self, self, core)
         self.spawn(
-            MemberDiscovery(core.takeover, self.registry_client(), self.request_over_new_connection).run()
+            RaftMembershipDiscovery(
+                core.takeover, self.registry_client(), self.request_over_new_connection
+            ).run()
         )
 
-    def begin_epoch(self, adopted: AdoptedLog) -> None:
+    def begin_epoch(self, adopted: LogChosenAtTakeover) -> None:
         """Append the empty first log entry of the new epoch, once a quorum of followers has accepted this primary.
 
         `adopted` describes the follower log that this primary chose to continue.
@@ -471,7 +483,7 @@ class Primary(ActorService):
 
         It follows the clocks of a majority of followers or, until those are known, this machine's clock.
         """
-        leader = self.replicator.core.leader if self.replicator else None
+        leader = self.replicator.state_machine.leader if self.replicator else None
         clock_us = leader.monotonic_to_unix_offset_us if leader else None
         return wall_us() if clock_us is None else clock_us + int(boottime() * 1e6)
 
@@ -484,15 +496,18 @@ class Primary(ActorService):
 
     async def _open_database(self, position: Bookmark) -> None:
         assert self._database_directory is not None, "the directory is claimed first"
-        assert self._cursors is not None, "the cursors are created with the directory"
+        assert self._cursor_manager is not None, "the cursors are created with the directory"
         assert self.replicator is not None, "the replicator asks for the replay"
         assert self._log_entry_writer is not None, "the first entry is made first"
-        database_id, read = self.config.database_id, partial(self.replicator.read_log, committed=True)
-        advance = ArchiveReplay(self.settings, database_id, position)
+        database_id, read = (
+            self.config.database_id,
+            partial(self.replicator.read_log_from_followers, committed=True),
+        )
+        advance = ArchivedLogReplayer(self.settings, database_id, position)
         replay = partial(
             recover_database_file, read, advance, self._database_directory, database_id, position
         )
-        generation, self._primary_file = await recover_and_open_database_file(
+        generation, self._database_file = await recover_and_open_database_file(
             self.name,
             replay,
             partial(self._open_primary_file, self._log_entry_writer),
@@ -523,16 +538,16 @@ class Primary(ActorService):
                 self.process_context.function_process_pool,
             )
         )
-        indexing = VectorIndexScheduler(database_id, self._primary_file, self._startup_gate, self.spawn)
-        self._dispatcher = QueryDispatcher(
+        indexing = VectorIndexScheduler(database_id, self._database_file, self._startup_gate, self.spawn)
+        self._query_dispatcher = QueryDispatcher(
             self,
             self.replicator,
-            self._primary_file,
+            self._database_file,
             self._database_worker_threads,
-            self._chunk_handoff,
+            self._log_chunks_to_replicate_queue,
             self.idle_timer,
             self.archive_manager,
-            self._cursors,
+            self._cursor_manager,
             report_corruption,
             reader_extensions=READ_CONNECTION_EXTENSIONS,
             job_factories={Query: QueryJob, Call: self._function_call_job_factory.create_job},
@@ -540,9 +555,9 @@ class Primary(ActorService):
         )
         indexing.start_if_needed()
         self._accepts_queries = True
-        self._opened_at = boottime()
+        self._database_opened_at = boottime()
         self.replicator.on_replay_finished()
-        self._startup_gate.on_opened(self._dispatcher)
+        self._startup_gate.on_opened(self._query_dispatcher)
         self._start_background_tasks(self.replicator, self._database_directory)
         await self.on_database_opened()
 
@@ -569,7 +584,7 @@ class Primary(ActorService):
         return PrimaryDatabaseFile(
             generation,
             writer,
-            self._chunk_handoff.put,
+            self._log_chunks_to_replicate_queue.put,
             self.settings.config,
             cached_statements=self.process_context.sql_resources.statement_cache_size,
             extensions=WRITE_CONNECTION_EXTENSIONS,
@@ -583,17 +598,20 @@ class Primary(ActorService):
         """
         if (
             self._was_file_rebuilt_after_corruption
-            and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS
+            and boottime() - self._database_opened_at < limits.DAMAGED_AGAIN_SECONDS
         ):
             cause = error.summary if isinstance(error, Error) else str(error)
             self._persistent_corruption_message = (
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "
                 "Recover an earlier state with `raylite time-travel restore` or `raylite fork`"
             )
-            if self._dispatcher is None or not self._dispatcher.writer.has_commit_missing_from_log:
+            if (
+                self._query_dispatcher is None
+                or not self._query_dispatcher.writer.has_commit_missing_from_log
+            ):
                 return
         generation.invalidate()
-        self.environment.crash(error)
+        self.environment.crash_and_restart_actor(error)
 
     async def on_database_opened(self) -> None:
         """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
@@ -601,7 +619,7 @@ class Primary(ActorService):
         if (
             seconds and not self.runs_in_host_actor
         ):  # the registry learns of an idle hosted primary from its host
-            registrar = self.environment.peers.internal_registry_proxy(
+            registrar = self.environment.actor_client.registry_proxy_for_actors(
                 2 * limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS
             )
             self.spawn(
@@ -642,9 +660,9 @@ class Primary(ActorService):
             return None
         if compacts and self.replicator is not None:
             await self.replicator.wait_for_followers_to_reconnect()
-        if self._dispatcher is not None and self._primary_file is not None:
+        if self._query_dispatcher is not None and self._database_file is not None:
             await checkpoint_before_hibernation(
-                self._dispatcher.writer, self._primary_file, leader.commit_position
+                self._query_dispatcher.writer, self._database_file, leader.commit_position
             )
         if (
             not await upload_log_and_check_quiescent(leader, self.archive_manager)
@@ -667,14 +685,16 @@ class Primary(ActorService):
         self._stop_queries()
         self._restart_after_quiesce_timer.start()
         if self.archive_manager is not None:
-            await self.archive_manager.flush(leader.commit_position)
+            await self.archive_manager.upload_log_through(leader.commit_position)
         return leader.members
 
     def propose_membership(self, members: Members) -> None:
         """Have the writer create a log entry that changes the membership, so that it is ordered with the writes."""
-        assert self._primary_file is not None, "the core proposes nothing before the file is open"
-        assert self._dispatcher is not None, "the dispatcher is created with the file"
-        self.spawn(self._append_membership_change_entry(self._dispatcher.writer, self._primary_file, members))
+        assert self._database_file is not None, "the core proposes nothing before the file is open"
+        assert self._query_dispatcher is not None, "the dispatcher is created with the file"
+        self.spawn(
+            self._append_membership_change_entry(self._query_dispatcher.writer, self._database_file, members)
+        )
 
     async def _append_membership_change_entry(
         self, writer: Writer, file: PrimaryDatabaseFile, members: Members
@@ -685,9 +705,9 @@ class Primary(ActorService):
     def on_committed(self) -> None:
         """Notify the writer, the checkpointer, uploads and live queries that the commit index has advanced."""
         if self.replicator is not None:
-            self._chunk_handoff.update_backpressure(self.replicator.core.leader)
-        if self._dispatcher is not None:
-            self._dispatcher.on_committed()
+            self._log_chunks_to_replicate_queue.update_backpressure(self.replicator.state_machine.leader)
+        if self._query_dispatcher is not None:
+            self._query_dispatcher.on_committed()
         if self.archive_manager is not None:
             self.archive_manager.on_committed()
         if self.live_query_server is not None:
@@ -696,17 +716,20 @@ class Primary(ActorService):
     def on_fenced(self, epoch: int) -> None:
         """Terminate this actor without a restart, because another primary has taken over."""
         self._startup_gate.close()
-        self.environment.request_exit()
+        self.environment.request_actor_exit()
 
     @property
     def position(self) -> Bookmark | None:
         """The position of the newest committed log entry, or None until this primary has taken over the log."""
-        return self.replicator.core.commit_position if self.replicator else None
+        return self.replicator.state_machine.commit_position if self.replicator else None
 
     @property
     def memory_bytes(self) -> int:
         """The estimated memory use of the replication window, the log's history and the idempotency keys."""
-        leader, history = self._leader_state(), self.replicator.core.log_history if self.replicator else None
+        leader, history = (
+            self._leader_state(),
+            self.replicator.state_machine.log_history if self.replicator else None,
+        )
         keys = (
             self._database_file_generation.idempotency_keys.memory_bytes
             if self._database_file_generation
@@ -718,20 +741,23 @@ class Primary(ActorService):
             + (history.memory_bytes if history else 0)
         )
 
-    async def drain(self, seconds: float, force: bool = False) -> bool:
-        """Reject new queries and wait for running queries, before the primary moves. See `QueryDispatcher.drain`."""
-        return await self._startup_gate.drain(seconds, force)
+    async def drain_queries(self, seconds: float, force: bool = False) -> bool:
+        """Reject new queries and wait for running queries, before the primary moves.
+
+        See `QueryDispatcher.drain_queries`.
+        """
+        return await self._startup_gate.drain_queries(seconds, force)
 
     def fence(self) -> None:
         """Stop serving and replicating at once. See `ActorService.fence`."""
-        self._chunk_handoff.close()
+        self._log_chunks_to_replicate_queue.close()
         self._startup_gate.close()
         self._accepts_queries = False
         if self.replicator is not None:
             self.replicator.stop()
         self._stop_queries()
-        if self._cursors is not None:
-            self._cursors.stop()
+        if self._cursor_manager is not None:
+            self._cursor_manager.stop()
         if self.live_query_server is not None:
             self.live_query_server.stop()
         if self.archive_manager is not None:
@@ -742,8 +768,8 @@ class Primary(ActorService):
         self._accepts_queries = False
         if self._function_call_job_factory is not None:
             self._function_call_job_factory.stop()
-        if self._dispatcher is not None:
-            self._dispatcher.stop()
+        if self._query_dispatcher is not None:
+            self._query_dispatcher.stop()
 
     async def stop(self) -> None:
         """Fence the primary, release its lease, close its file and unlock its directory, in that order."""
@@ -757,11 +783,11 @@ class Primary(ActorService):
         await super().stop()
         if self._import_export_handler is not None:
             await self._import_export_handler.stop()
-        if self._dispatcher is not None:
-            await self._dispatcher.close()
-        if self._cursors is not None:
-            await self._cursors.close()
-        file, self._primary_file = self._primary_file, None
+        if self._query_dispatcher is not None:
+            await self._query_dispatcher.close()
+        if self._cursor_manager is not None:
+            await self._cursor_manager.close()
+        file, self._database_file = self._database_file, None
         if file is not None:
             await self._database_worker_threads.run(file.close)
         await self._database_worker_threads.stop()
@@ -774,10 +800,10 @@ class Primary(ActorService):
             return
         if chunks:
             self.replicator.replicate(chunks)
-        self._chunk_handoff.update_backpressure(self.replicator.core.leader)
+        self._log_chunks_to_replicate_queue.update_backpressure(self.replicator.state_machine.leader)
 
     def _current_epoch(self) -> int:
-        return self.replicator.core.epoch if self.replicator else 0
+        return self.replicator.state_machine.epoch if self.replicator else 0
 
     def _leader_state(self) -> Leader | None:
-        return self.replicator.core.leader if self.replicator else None
+        return self.replicator.state_machine.leader if self.replicator else None

@@ -18,10 +18,10 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.system import Settings
 
-LogChunkReader = Callable[[Bookmark], Awaitable[m.Chunks | m.PositionNotFound]]
+LogChunkReader = Callable[[Bookmark], Awaitable[m.ReadChunksReply | m.PositionNotFound]]
 
 
-class ArchiveReplay:
+class ArchivedLogReplayer:
     """Applies the log in cold storage to a file, never beyond the entry `until`."""
 
     def __init__(self, settings: Settings, database_id: str, until: Bookmark) -> None:
@@ -57,7 +57,7 @@ class ArchiveReplay:
 
 async def recover_database_file(
     read: LogChunkReader,
-    catch_up: ArchiveReplay,
+    catch_up: ArchivedLogReplayer,
     directory: DatabaseDirectory,
     database_id: str,
     position: Bookmark,
@@ -81,15 +81,20 @@ async def recover_database_file(
 
 
 async def _replay_log_to_position(
-    read: LogChunkReader, catch_up: ArchiveReplay, generation: DatabaseFileGeneration, position: Bookmark
+    read: LogChunkReader,
+    catch_up: ArchivedLogReplayer,
+    generation: DatabaseFileGeneration,
+    position: Bookmark,
 ) -> DatabaseFileGeneration:
-    first: m.Chunks | None = None
+    first: m.ReadChunksReply | None = None
     if generation.applied_position.digest != position.digest:
         response = await read(generation.applied_position)
-        if isinstance(response, m.Chunks):
+        if isinstance(response, m.ReadChunksReply):
             first = response
-        elif response.base.sequence > generation.applied_position.sequence:
-            generation = await _replay_from_cold_storage(read, catch_up, generation, response.base)
+        elif response.log_base_position.sequence > generation.applied_position.sequence:
+            generation = await _replay_from_cold_storage(
+                read, catch_up, generation, response.log_base_position
+            )
     generation = await _replay_follower_log(read, generation, position, first)
     if generation.replay_target_position is not None:
         raise Corrupt(
@@ -101,7 +106,7 @@ async def _replay_log_to_position(
 
 
 async def _replay_from_cold_storage(
-    read: LogChunkReader, catch_up: ArchiveReplay, generation: DatabaseFileGeneration, base: Bookmark
+    read: LogChunkReader, catch_up: ArchivedLogReplayer, generation: DatabaseFileGeneration, base: Bookmark
 ) -> DatabaseFileGeneration:
     """Replay cold storage into the database file, up to an entry from which the followers' logs continue.
 
@@ -111,7 +116,7 @@ async def _replay_from_cold_storage(
     behind = generation.applied_position
     with suppress(Unreachable):
         generation = await catch_up(generation, None)
-        if isinstance(await read(generation.applied_position), m.Chunks):
+        if isinstance(await read(generation.applied_position), m.ReadChunksReply):
             return generation
     generation = await catch_up(generation, base)
     if generation.applied_position == behind:
@@ -124,16 +129,19 @@ async def _replay_from_cold_storage(
 
 
 async def _replay_follower_log(
-    read: LogChunkReader, generation: DatabaseFileGeneration, position: Bookmark, first: m.Chunks | None
+    read: LogChunkReader,
+    generation: DatabaseFileGeneration,
+    position: Bookmark,
+    first: m.ReadChunksReply | None,
 ) -> DatabaseFileGeneration:
     """Apply the followers' log to the file, up to `position`. `first` is the first batch, if it was already read."""
     with DatabaseFileReplay(generation, position) as replay:
-        while replay.reached_position.digest != position.digest:
-            response, first = first or await read(replay.reached_position), None
+        while replay.last_replayed_log_position.digest != position.digest:
+            response, first = first or await read(replay.last_replayed_log_position), None
             if isinstance(response, m.PositionNotFound) or not response.chunks:
                 raise Corrupt(
                     "the database file",
-                    f"entry {replay.reached_position}",
+                    f"entry {replay.last_replayed_log_position}",
                     "the followers' logs do not continue from the file's last entry",
                 )
             await threads.run_in_thread(_apply_chunks_up_to, replay, response.chunks, position)

@@ -10,14 +10,14 @@ from typing import Protocol, cast
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
-from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendRebase
+from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendResetLogBase
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import NewlyWrittenChunk
 from raylite.actors.core.gate import ResponseAwaitingCommit, SendQueryResponse
 from raylite.actors.core.leader import ProposeMembers
-from raylite.actors.core.progress import PeerState, follower_peer_id
+from raylite.actors.core.progress import PeerReplicationState, follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import AdoptedLog, SendPromiseRequest
+from raylite.actors.core.takeover import LogChosenAtTakeover, SendPromiseRequest
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.compaction import CompactionRequester
 from raylite.actors.primary.evidence import supply_known_commit_to_takeover
@@ -41,7 +41,7 @@ _SendResponseCallback = Callable[[Bookmark, Error | None], None]
 class ReplicatorCallbacks(Protocol):
     """The callbacks through which a `Replicator` drives its primary."""
 
-    def begin_epoch(self, adopted: AdoptedLog) -> None:
+    def begin_epoch(self, adopted: LogChosenAtTakeover) -> None:
         """Create the epoch's first entry, and pass it to `Replicator.replicate`."""
 
     def start_log_replay(self, position: Bookmark) -> None:
@@ -61,67 +61,77 @@ class Replicator:
     """Sends a primary's log to its followers and replicas for one epoch. Call all methods on the event loop.
 
     Attributes:
-        is_idle: Whether the heartbeat timer is paused. A primary in a shared host actor pauses it while
-            there is no work.
+        is_heartbeat_timer_paused: Whether the heartbeat timer is paused. A primary in a shared host actor pauses it
+            while there is no work.
         membership_review_wakeups: The events that wake the tasks that rejoin and replace followers.
     """
 
     def __init__(
         self, service: ActorService, owner: ReplicatorCallbacks, primary_core: core.PrimaryStateMachine
     ) -> None:
-        self.core, self.write_batcher = primary_core, service.write_batcher
+        self.state_machine, self.write_batcher = primary_core, service.write_batcher
         self._primary_actor, self._primary_callbacks = service, owner
         self._follower_links: dict[str, ReconnectingActorLink] = {}
-        self._outboxes: dict[str, PeerOutbox] = {}
+        self._outbox_by_peer: dict[str, PeerOutbox] = {}
         self._replica_connections: dict[str, Connection] = {}
         self._replicas_given_epoch_table: set[str] = set()
         self._last_commit_time_us = 0
-        self.is_idle, self._tick_loop_wake_event = False, asyncio.Event()
+        self.is_heartbeat_timer_paused, self._tick_loop_wake_event = False, asyncio.Event()
         self.membership_review_wakeups: list[asyncio.Event] = []
-        self._compaction_requester = CompactionRequester(self.core, self._get_follower_link)
-        self.read_log = LogReader(primary_core, self._get_follower_link).read
-        service.spawn(supply_known_commit_to_takeover(primary_core.takeover, service, primary_core.name))
+        self._compaction_requester = CompactionRequester(self.state_machine, self._get_follower_link)
+        self.read_log_from_followers = LogReader(primary_core, self._get_follower_link).read
+        service.spawn(
+            supply_known_commit_to_takeover(primary_core.takeover, service, primary_core.database_name)
+        )
         self._tick_task = service.spawn(self._run_tick_loop())
 
     # Events from the database
 
     def replicate(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
         """Send newly written log chunks to the followers and replicas. The chunks must be in log order."""
-        self._execute_effects(self.core.replicate(chunks, boottime()))
+        self._execute_effects(self.state_machine.replicate(chunks, boottime()))
 
     def on_replay_finished(self) -> None:
         """Tell the state machine that the primary has replayed the log into its database file during startup."""
-        self._execute_effects(self.core.on_replay_finished())
+        self._execute_effects(self.state_machine.on_replay_finished())
 
     def hold_response_until_committed(self, waiting: ResponseAwaitingCommit) -> None:
         """Hold the response of a finished query until everything that the query may have seen is committed."""
-        self._execute_effects(self.core.on_query_finished(waiting, boottime()))
+        self._execute_effects(self.state_machine.on_query_finished(waiting, boottime()))
 
     def stop(self) -> None:
         """End the epoch, and fail the responses that still wait for their log entries to commit."""
-        self._execute_effects(self.core.stop())
+        self._execute_effects(self.state_machine.stop())
         self._tick_task.cancel()
 
     async def release_lease(self) -> None:
         """Release the lease, so that the next primary need not wait for it to expire."""
-        for member in self.core.members.all_members:
-            release = m.ReleaseLease(self.core.database_id, member.incarnation, self.core.epoch)
+        for member in self.state_machine.members.all_members:
+            release = m.ReleaseLeaseRequest(
+                self.state_machine.database_id, member.incarnation, self.state_machine.epoch
+            )
             if (link := self._follower_links.get(follower_peer_id(member))) is not None:
                 link.send_request_if_connected(release, lambda reply: None)
         await asyncio.sleep(0)
 
     def compact_follower_logs(self, uploaded: Bookmark) -> None:
         """Ask the followers to compact their logs up to this committed entry, which cold storage holds."""
-        self._execute_effects(self.core.broadcast_commit_position(boottime()))
+        self._execute_effects(self.state_machine.broadcast_commit_position(boottime()))
         self._compaction_requester.request_compaction(uploaded)
 
     async def wait_for_followers_to_reconnect(self) -> None:
         """Wait briefly for followers that were disconnected during an idle period to reconnect and catch up."""
-        self._execute_effects(self.core.broadcast_commit_position(boottime()))
-        leader, deadline = self.core.leader, boottime() + limits.RETRY_DELAY_SECONDS
-        while self.core.omits_periodic_heartbeats and leader is not None and (now := boottime()) < deadline:
+        self._execute_effects(self.state_machine.broadcast_commit_position(boottime()))
+        leader, deadline = self.state_machine.leader, boottime() + limits.RETRY_DELAY_SECONDS
+        while (
+            self.state_machine.omits_periodic_heartbeats
+            and leader is not None
+            and (now := boottime()) < deadline
+        ):
             if all(
-                one.state is PeerState.STREAMING for one in leader.peers.values() if one.is_responsive(now)
+                one.state is PeerReplicationState.STREAMING
+                for one in leader.peers.values()
+                if one.is_responsive(now)
             ):
                 return
             await asyncio.sleep(_RECONNECT_POLL_SECONDS)
@@ -133,7 +143,7 @@ class Replicator:
 
         See `PrimaryStateMachine.renew_lease_if_due`.
         """
-        self._execute_effects(self.core.renew_lease_if_due(boottime()))
+        self._execute_effects(self.state_machine.renew_lease_if_due(boottime()))
 
     def on_query_rejected(self) -> None:
         """Refresh the followers' state after a primary in a shared host actor has rejected a query.
@@ -141,7 +151,7 @@ class Replicator:
         Such a primary sends no heartbeats while idle, so its view of the followers may be stale. The refresh
         lets it judge the query's retry by their current state.
         """
-        if self.core.omits_periodic_heartbeats:
+        if self.state_machine.omits_periodic_heartbeats:
             self.resume_replication()
 
     async def has_lease(self) -> bool:
@@ -149,8 +159,12 @@ class Replicator:
 
         A primary in a shared host actor lets its lease expire while idle, so it first tries to renew it.
         """
-        leader, now = self.core.leader, boottime()
-        if leader is not None and self.core.omits_periodic_heartbeats and not leader.holds_lease(now):
+        leader, now = self.state_machine.leader, boottime()
+        if (
+            leader is not None
+            and self.state_machine.omits_periodic_heartbeats
+            and not leader.holds_lease(now)
+        ):
             decided = asyncio.Event()
             deadline = now + limits.PEER_UNRESPONSIVE_SECONDS
             on_release: _SendResponseCallback = lambda bookmark, error: decided.set()  # noqa: E731
@@ -162,15 +176,15 @@ class Replicator:
 
     def resume_replication(self) -> None:
         """Contact all followers, even unresponsive ones, and send each the entries or compaction request it lacks."""
-        if self.core.phase is not core.PrimaryPhase.OVER:
+        if self.state_machine.phase is not core.PrimaryPhase.OVER:
             for peer in self._follower_links:
                 self._compaction_requester.schedule_retry(peer)
-            self._execute_effects(self.core.send_due_heartbeats_and_probes(boottime()))
+            self._execute_effects(self.state_machine.send_due_heartbeats_and_probes(boottime()))
             self._leave_idle_state()
 
     def needs_to_contact_follower(self, follower: str) -> bool:
         """Return whether this follower is unresponsive, or may still lack a log entry or a compaction request."""
-        leader = self.core.leader
+        leader = self.state_machine.leader
         if leader is None:
             return False
         return leader.commit_index.uncommitted_chunk_count > 0 or any(
@@ -186,16 +200,20 @@ class Replicator:
 
     def replace_member(self, former: Member, newcomer: Member) -> None:
         """Start to replace one member with another. Do nothing during another membership change."""
-        current = self.core.members.current
+        current = self.state_machine.members.current
         following = tuple(newcomer if one == former else one for one in current)
         if former in current and newcomer not in current:
-            self._execute_effects(self.core.change_members(following, boottime()))
+            self._execute_effects(self.state_machine.change_members(following, boottime()))
 
     def abandon_membership_change(self) -> None:
         """Abandon a membership change whose new follower has not caught up."""
-        self._execute_effects(self.core.change_members(self.core.members.current, boottime()))
+        self._execute_effects(
+            self.state_machine.change_members(self.state_machine.members.current, boottime())
+        )
 
-    async def send_request(self, member: Member, message: m.Join | m.InspectLog) -> WireMessage | None:
+    async def send_request(
+        self, member: Member, message: m.CreateLogRequest | m.LogStatusRequest
+    ) -> WireMessage | None:
         """Send a request to a member's follower actor, even if that has lost its log, and return the response.
 
         Raises an `Error` if the follower is not connected or the call fails.
@@ -207,23 +225,24 @@ class Replicator:
 
     # Events from the peers
 
-    def start_replica_stream(self, connection: Connection, message: m.Follow) -> None:
+    def start_replica_stream(self, connection: Connection, message: m.ReplicaSubscribeRequest) -> None:
         """Start to stream the log to a replica over this connection.
 
         Raises `NotPrimary` if this primary is not ready or has been replaced.
         """
-        peer, leader = message.replica, self.core.leader
-        if leader and message.committed.epoch > leader.epoch and leader.holds_lease(boottime()):
+        peer, leader = message.replica_actor_name, self.state_machine.leader
+        if leader and message.commit_position.epoch > leader.epoch and leader.holds_lease(boottime()):
             # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
             connection.send_with_callback(
-                m.Diverged(self.core.database_id, message.committed.epoch), lambda reply: None
+                m.ReplicaLogDiverged(self.state_machine.database_id, message.commit_position.epoch),
+                lambda reply: None,
             )
-        elif leader and message.committed.epoch > leader.epoch:
+        elif leader and message.commit_position.epoch > leader.epoch:
             self.renew_lease()  # this primary is then fenced, or has a lease at the replica's next attempt
         self._disconnect_replica(peer)
         self._replica_connections[peer] = connection
         try:
-            effects = self.core.add_replica(peer, message.committed, boottime())
+            effects = self.state_machine.add_replica(peer, message.commit_position, boottime())
         except Error:
             del self._replica_connections[peer]
             raise
@@ -239,20 +258,20 @@ class Replicator:
                 on_up=lambda connection: self._on_peer_connected(peer),
                 on_down=lambda: self._on_peer_disconnected(peer),
                 handler=lambda connection, payload: None,
-                on_demand=self.core.omits_periodic_heartbeats,
+                on_demand=self.state_machine.omits_periodic_heartbeats,
             )
         return self._follower_links[peer]
 
     def _on_peer_connected(self, peer: str) -> None:
         self._compaction_requester.schedule_retry(peer)
-        self._execute_effects(self.core.on_follower_connected(peer, boottime()))
+        self._execute_effects(self.state_machine.on_follower_connected(peer, boottime()))
 
     def _on_peer_disconnected(self, peer: str) -> None:
         self._replica_connections.pop(peer, None)
         self._replicas_given_epoch_table.discard(peer)
-        if peer in self._outboxes:
-            self._outboxes[peer].clear()
-        self.core.on_peer_disconnected(peer)
+        if peer in self._outbox_by_peer:
+            self._outbox_by_peer[peer].clear()
+        self.state_machine.on_peer_disconnected(peer)
 
     def _disconnect_replica(self, peer: str) -> None:
         connection = self._replica_connections.pop(peer, None)
@@ -267,7 +286,7 @@ class Replicator:
 
     def _on_peer_response(self, peer: str, reply: WireMessage | Error | None) -> None:
         if isinstance(reply, m.FollowerReply):
-            self._execute_effects(self.core.on_reply(peer, reply, boottime()))
+            self._execute_effects(self.state_machine.on_reply(peer, reply, boottime()))
 
     # Effects
 
@@ -279,43 +298,43 @@ class Replicator:
         for effect in effects:
             match effect:
                 case SendQueryResponse():
-                    cast("_SendResponseCallback", effect.token)(effect.bookmark, effect.error)
+                    cast("_SendResponseCallback", effect.request_token)(effect.bookmark, effect.error)
                 case SendAppend():
                     self.write_batcher.flush()
-                    if effect.peer_id not in self._outboxes:
-                        assert self.core.leader is not None, "only a leader ships chunks"
-                        window = self.core.leader.chunk_window
+                    if effect.peer_id not in self._outbox_by_peer:
+                        assert self.state_machine.leader is not None, "only a leader ships chunks"
+                        window = self.state_machine.leader.chunk_window
                         outbox = PeerOutbox(
                             window,
                             self._send_append,
                             self._on_log_chunks_unavailable,
                             self._primary_actor.spawn,
                         )
-                        self._outboxes[effect.peer_id] = outbox
-                    self._outboxes[effect.peer_id].send_or_queue(effect)
+                        self._outbox_by_peer[effect.peer_id] = outbox
+                    self._outbox_by_peer[effect.peer_id].send_or_queue(effect)
                 case SendPromiseRequest():
                     self._send_epoch_promise_request(effect)
                 case ForwardChunksToLaggingPeer():
                     self._send_append(effect, list(effect.chunks))
                 case FetchChunksFromFollower():
                     self._fetch_log_chunks_from_follower(effect)
-                case SendRebase():
+                case SendResetLogBase():
                     self._send_follower_log_rebase(effect)
                 case lead.NotifyReplicaOfDivergence():
                     self._disconnect_diverged_replica(effect.peer_id)
-                case lead.Committed():
+                case lead.CommitPositionAdvanced():
                     self._last_commit_time_us = wall_us()
                     self._primary_callbacks.on_committed()
                 case _:
                     self._forward_effect_to_primary(effect)
-        if self.is_idle and self.core.needs_tick(boottime()):
+        if self.is_heartbeat_timer_paused and self.state_machine.needs_tick(boottime()):
             self._leave_idle_state()
 
     def _leave_idle_state(self) -> None:
-        self.is_idle = False
+        self.is_heartbeat_timer_paused = False
         self._tick_loop_wake_event.set()
         for link in self._follower_links.values():
-            link.request_connection()
+            link.trigger_reconnect_attempt()
 
     def _forward_effect_to_primary(self, effect: core.Effect) -> None:
         match effect:
@@ -326,7 +345,7 @@ class Replicator:
             case ProposeMembers():
                 self._primary_callbacks.propose_membership(effect.members)
                 self.request_membership_review()
-            case lead.Fenced():
+            case lead.FencedByHigherEpoch():
                 self._primary_callbacks.on_fenced(effect.epoch)
             case _:
                 raise TypeError(f"no one carries out {effect}")
@@ -338,12 +357,12 @@ class Replicator:
         )
 
     def _on_log_chunks_unavailable(self, peer: str, first: int) -> None:
-        self._execute_effects(self.core.on_chunks_unavailable(peer, first, boottime()))
+        self._execute_effects(self.state_machine.on_chunks_unavailable(peer, first, boottime()))
 
     def _send_append(self, effect: SendAppend | ForwardChunksToLaggingPeer, chunks: list[bytes]) -> None:
-        leader = self.core.leader
+        leader = self.state_machine.leader
         peer = effect.peer_id
-        if leader is None or peer not in leader.peers or self.core.phase is core.PrimaryPhase.OVER:
+        if leader is None or peer not in leader.peers or self.state_machine.phase is core.PrimaryPhase.OVER:
             return
         member = leader.peers[peer].follower_member
         if member is None:
@@ -357,16 +376,16 @@ class Replicator:
         if (
             member is None
             and peer not in self._replicas_given_epoch_table
-            and self.core.log_history is not None
+            and self.state_machine.log_history is not None
         ):
             self._replicas_given_epoch_table.add(peer)
-            epochs, newest = self.core.log_history.epoch_table, leader.commit_position
-        message = m.Append(
-            self.core.database_id,
+            epochs, newest = self.state_machine.log_history.epoch_table, leader.commit_position
+        message = m.AppendRequest(
+            self.state_machine.database_id,
             member.incarnation if member else "",
             effect.message_number,
             leader.epoch,
-            self.core.directory_id,
+            self.state_machine.primary_data_directory_id,
             effect.previous_position,
             chunks,
             effect.end_position,
@@ -374,13 +393,13 @@ class Replicator:
             self._last_commit_time_us,
             epochs,
             newest,
-            self.core.omits_periodic_heartbeats,
+            self.state_machine.omits_periodic_heartbeats,
         )
         connection.send_with_callback(message, partial(self._on_peer_response, peer))
 
     def _fetch_log_chunks_from_follower(self, effect: FetchChunksFromFollower) -> None:
-        request = m.ReadChunks(
-            self.core.database_id,
+        request = m.ReadChunksRequest(
+            self.state_machine.database_id,
             effect.source_follower.incarnation,
             effect.after_position,
             limits.FOLLOWER_LOG_BYTES_PER_READ,
@@ -391,20 +410,28 @@ class Replicator:
 
     def _on_chunks_fetched(self, effect: FetchChunksFromFollower, reply: WireMessage | Error | None) -> None:
         if not isinstance(reply, m.FollowerReply):
-            reply = m.NoSuchLog(self.core.database_id, 0)
-        chunks = parse_chunks_metadata(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
-        self._execute_effects(self.core.on_fetch_reply(effect.peer_id, reply, chunks, boottime()))
+            reply = m.NoSuchLog(self.state_machine.database_id, 0)
+        chunks = (
+            parse_chunks_metadata(reply.after_position, reply.chunks)
+            if isinstance(reply, m.ReadChunksReply)
+            else []
+        )
+        self._execute_effects(self.state_machine.on_fetch_reply(effect.peer_id, reply, chunks, boottime()))
 
-    def _send_follower_log_rebase(self, effect: SendRebase) -> None:
-        leader = self.core.leader
+    def _send_follower_log_rebase(self, effect: SendResetLogBase) -> None:
+        leader = self.state_machine.leader
         member = (
             leader.peers[effect.peer_id].follower_member
             if leader and effect.peer_id in leader.peers
             else None
         )
         if leader is not None and member is not None:
-            message = m.Rebase(
-                leader.database, member.incarnation, effect.message_number, leader.epoch, effect.new_log_base
+            message = m.ResetLogBaseRequest(
+                leader.database_id,
+                member.incarnation,
+                effect.message_number,
+                leader.epoch,
+                effect.new_log_base,
             )
             self._get_follower_link(member).send_request_if_connected(
                 message, lambda reply: self._on_peer_response(effect.peer_id, reply)
@@ -417,33 +444,33 @@ class Replicator:
         therefore request the stream again.
         """
         if peer in self._replica_connections:
-            diverged = m.Diverged(self.core.database_id, self.core.epoch)
+            diverged = m.ReplicaLogDiverged(self.state_machine.database_id, self.state_machine.epoch)
             self._replica_connections[peer].send_with_callback(diverged, lambda reply: None)
             self._disconnect_replica(peer)
 
     async def _run_tick_loop(self) -> None:
         while True:
-            for member in self.core.followers_to_connect:
-                self._get_follower_link(member).request_connection()
+            for member in self.state_machine.followers_to_connect:
+                self._get_follower_link(member).trigger_reconnect_attempt()
             self._close_former_member_links(
-                {follower_peer_id(member) for member in self.core.followers_to_connect}
+                {follower_peer_id(member) for member in self.state_machine.followers_to_connect}
             )
-            self._execute_effects(self.core.tick(boottime()))
-            if self.core.is_adopted_log_lost(boottime()):
+            self._execute_effects(self.state_machine.tick(boottime()))
+            if self.state_machine.is_log_chosen_at_takeover_lost(boottime()):
                 raise Unreachable(
-                    f"database {self.core.name!r}",
+                    f"database {self.state_machine.database_name!r}",
                     "the primary is restarting, because no follower that responds has the log "
                     "that the primary chose during failover",
                 )
             self._compaction_requester.send_due_retries()
-            if self.core.omits_periodic_heartbeats:
+            if self.state_machine.omits_periodic_heartbeats:
                 await self._wait_until_tick_is_needed()
             await asyncio.sleep(limits.PRIMARY_TICK_SECONDS)
 
     async def _wait_until_tick_is_needed(self) -> None:
-        leader = self.core.leader
-        if not self.core.needs_tick(boottime()):
-            self.is_idle = True
+        leader = self.state_machine.leader
+        if not self.state_machine.needs_tick(boottime()):
+            self.is_heartbeat_timer_paused = True
             self._tick_loop_wake_event.clear()
             await self._tick_loop_wake_event.wait()
         elif leader is not None and leader.is_rejoining_or_replacing_follower:

@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import Path
 
 from raylite.actors.core import messages as m
-from raylite.actors.features.files.transfers import BookmarkedSnapshot
+from raylite.actors.features.files.transfers import SnapshotWithLogPosition
 from raylite.actors.platform import log, threads
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import ArchiveManager
-from raylite.actors.primary.replay import ArchiveReplay, recover_database_file
+from raylite.actors.primary.replay import ArchivedLogReplayer, recover_database_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
@@ -33,7 +33,7 @@ class LogConflictResolver:
         self._primary_actor, self._replicator, self._primary_state_machine = (
             service,
             replicator,
-            replicator.core,
+            replicator.state_machine,
         )
 
     def allow_takeover_with_data_loss(self) -> list[str]:
@@ -55,23 +55,23 @@ class LogConflictResolver:
         """
         leader, history = self._primary_state_machine.leader, self._primary_state_machine.log_history
         if leader is None or history is None:
-            raise NotPrimary(self._primary_state_machine.name, self._primary_state_machine.epoch)
+            raise NotPrimary(self._primary_state_machine.database_name, self._primary_state_machine.epoch)
         followers = sorted(
             {*others, *(one.follower for one in self._primary_state_machine.followers_to_connect)}
         )
-        inspect = m.InspectLog(self._primary_state_machine.database_id)
+        inspect = m.LogStatusRequest(self._primary_state_machine.database_id)
         requests = (self._primary_actor.request_over_new_connection(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
         # The entries of a newer primary would look like a conflict.
         if not await self._replicator.has_lease():
-            raise NotPrimary(self._primary_state_machine.name, self._primary_state_machine.epoch)
+            raise NotPrimary(self._primary_state_machine.database_name, self._primary_state_machine.epoch)
         messages: list[str] = []
         for follower, holding in zip(followers, answers, strict=True):
             if isinstance(holding, Error):
                 messages.append(f"could not check {follower}, because it does not respond")
             elif isinstance(holding, BaseException):
                 raise holding
-            elif isinstance(holding, m.LogStatus) and not history.contains(holding.committed):
+            elif isinstance(holding, m.LogStatusReply) and not history.contains(holding.commit_position):
                 path = await self._save_conflicting_log(follower, holding)
                 messages.append(
                     self._write_audit_record(
@@ -80,12 +80,13 @@ class LogConflictResolver:
                     )
                 )
                 await self._primary_actor.request_over_new_connection(
-                    follower, m.Join(holding.database, former=holding.incarnation)
+                    follower,
+                    m.CreateLogRequest(holding.database_id, incarnation_to_replace=holding.incarnation),
                 )
         return messages
 
     async def supersede_cold_storage_history(
-        self, archiving: ArchiveManager, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
+        self, archiving: ArchiveManager, take_snapshot: Callable[[], Awaitable[SnapshotWithLogPosition]]
     ) -> list[str]:
         """Supersede a conflicting history in cold storage with this primary's history. Return messages that say so.
 
@@ -97,10 +98,10 @@ class LogConflictResolver:
         if foreign is None:
             return []
         if leader is None or not await self._replicator.has_lease():
-            raise NotPrimary(self._primary_state_machine.name, self._primary_state_machine.epoch)
+            raise NotPrimary(self._primary_state_machine.database_name, self._primary_state_machine.epoch)
         if foreign.epoch >= leader.epoch:
             await self._restart_primary_in_higher_epoch(foreign.epoch)
-            raise NotPrimary(self._primary_state_machine.name, self._primary_state_machine.epoch)
+            raise NotPrimary(self._primary_state_machine.database_name, self._primary_state_machine.epoch)
         await archiving.resume_archive_from_live_snapshot(take_snapshot)
         return [
             self._write_audit_record(
@@ -121,37 +122,40 @@ class LogConflictResolver:
         try:
             requests = (
                 self._primary_actor.request_over_new_connection(
-                    one.follower, m.Promise(core.database_id, one.incarnation, 0, epoch, core.directory_id)
+                    one.follower,
+                    m.EpochPromiseRequest(
+                        core.database_id, one.incarnation, 0, epoch, core.primary_data_directory_id
+                    ),
                 )
                 for one in core.members.all_members
             )
             await asyncio.gather(*requests, return_exceptions=True)
         finally:
-            self._primary_actor.crash_soon(
+            self._primary_actor.crash_after_short_delay(
                 Unreachable(
                     self._primary_actor.name,
                     "the primary is restarting in a higher epoch to resume uploads to cold storage",
                 )
             )
 
-    async def _save_conflicting_log(self, follower: str, holding: m.LogStatus) -> Path:
+    async def _save_conflicting_log(self, follower: str, holding: m.LogStatusReply) -> Path:
         """Save a follower's conflicting log as a SQLite file, and return the file's path.
 
         The file includes the follower's last entry, because that may have been acknowledged too.
         """
 
-        async def read(after: Bookmark) -> m.Chunks | m.PositionNotFound:
-            request = m.ReadChunks(
-                holding.database, holding.incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ
+        async def read(after: Bookmark) -> m.ReadChunksReply | m.PositionNotFound:
+            request = m.ReadChunksRequest(
+                holding.database_id, holding.incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ
             )
             reply = await self._primary_actor.request_over_new_connection(follower, request)
-            if not isinstance(reply, m.Chunks | m.PositionNotFound):
+            if not isinstance(reply, m.ReadChunksReply | m.PositionNotFound):
                 raise Unreachable(follower, "the follower no longer has the conflicting log")
             return reply
 
         folder = self._primary_actor.data_subdirectory("lost")
         target, scratch = (
-            folder / f"{self._primary_state_machine.name}-{holding.tail}.sqlite",
+            folder / f"{self._primary_state_machine.database_name}-{holding.last_entry_position}.sqlite",
             folder / f"scratch-{token_hex(8)}",
         )
         with translate_disk_full(folder):
@@ -159,9 +163,11 @@ class LogConflictResolver:
                 DatabaseDirectory.create_and_lock, scratch, 0.0, discard=DatabaseDirectory.unlock
             )
             try:
-                advance = ArchiveReplay(self._primary_actor.settings, holding.database, holding.tail)
+                advance = ArchivedLogReplayer(
+                    self._primary_actor.settings, holding.database_id, holding.last_entry_position
+                )
                 generation = await recover_database_file(
-                    read, advance, directory, holding.database, holding.tail
+                    read, advance, directory, holding.database_id, holding.last_entry_position
                 )
                 await threads.run_in_thread(_move_file_durably, generation.database_path, target)
             finally:
@@ -172,7 +178,7 @@ class LogConflictResolver:
     def _write_audit_record(self, text: str) -> str:
         log.write_audit_record(
             log.AuditRecord(
-                "", f"resolve: {text}", self._primary_state_machine.name, log.AUDIT_OUTCOME_SUCCEEDED
+                "", f"resolve: {text}", self._primary_state_machine.database_name, log.AUDIT_OUTCOME_SUCCEEDED
             )
         )
         return text

@@ -43,7 +43,11 @@ class PeriodicRestoreCheck:
     def __init__(
         self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: GetUnixTimeSeconds
     ) -> None:
-        self._verify_restore, self._last_check_record_path, self._clock = verify, record, clock
+        self._verify_restore, self._last_check_record_path, self._get_unix_time_seconds = (
+            verify,
+            record,
+            clock,
+        )
         self._last_check_record = _read_check_record(record)
         self._failure_message, self._failure_count = "", 0
 
@@ -51,13 +55,13 @@ class PeriodicRestoreCheck:
     def seconds_since_last_check(self) -> float | None:
         """The time since the last restore check, or None if the primary's directory has no record of a check."""
         return (
-            max(0.0, self._clock() - self._last_check_record.at)
+            max(0.0, self._get_unix_time_seconds() - self._last_check_record.at)
             if self._last_check_record and self._last_check_record.found
             else None
         )
 
     @property
-    def problem(self) -> str:
+    def problem_message(self) -> str:
         """The problem that the last restore check found, or why it could not run, or ""."""
         found = self._last_check_record.found if self._last_check_record else None
         if found and found.problems:
@@ -72,7 +76,9 @@ class PeriodicRestoreCheck:
             # Less than the shortest interval, 0.9 of the period, so that the first one is never due at the start.
             before = 0.8 * limits.DRILL_SECONDS * machine.current_machine.random()
             with contextlib.suppress(Error):
-                await self._store_check_record(_RestoreCheckRecord(self._clock() - before, None))
+                await self._store_check_record(
+                    _RestoreCheckRecord(self._get_unix_time_seconds() - before, None)
+                )
         while True:
             await asyncio.sleep(self._seconds_until_next_check())
             try:
@@ -87,7 +93,7 @@ class PeriodicRestoreCheck:
 
     async def record_result(self, found: Verified) -> None:
         """Record the result of a scheduled or manual verification."""
-        await self._store_check_record(_RestoreCheckRecord(self._clock(), found))
+        await self._store_check_record(_RestoreCheckRecord(self._get_unix_time_seconds(), found))
         self._failure_message, self._failure_count = "", 0
 
     async def _store_check_record(self, record: _RestoreCheckRecord) -> None:
@@ -100,7 +106,7 @@ class PeriodicRestoreCheck:
             return min(longer, limits.DRILL_SECONDS * 0.1)
         assert self._last_check_record is not None, "`run` has written a record"
         due = limits.DRILL_SECONDS * (0.9 + 0.2 * machine.current_machine.random()) - (
-            self._clock() - self._last_check_record.at
+            self._get_unix_time_seconds() - self._last_check_record.at
         )
         return (
             min(due, limits.DRILL_SECONDS)

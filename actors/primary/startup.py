@@ -12,7 +12,7 @@ from raylite.actors.core.on_demand import HOSTED_PRIMARY_FLOW_LIMITS
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS
 from raylite.actors.platform import machine, threads
-from raylite.actors.scheduler.workers import DatabaseWorkers
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.writer.file import PrimaryDatabaseFile
@@ -33,7 +33,7 @@ def create_primary_state_machine(
         config.database_id,
         config.database,
         config.members,
-        directory.id,
+        directory.random_directory_id,
         jitter=machine.current_machine.random(),
         bounds=HOSTED_PRIMARY_FLOW_LIMITS if hosted else DEFAULT_FLOW_LIMITS,
         lease_seconds=lease_seconds,
@@ -53,7 +53,7 @@ async def recover_and_open_database_file(
     actor: str,
     replay: Callable[[], Awaitable[DatabaseFileGeneration]],
     connect: Callable[[DatabaseFileGeneration], PrimaryDatabaseFile],
-    workers: DatabaseWorkers,
+    workers: DatabaseWorkerThreads,
     failed: Callable[[StorageFull | Unreachable], None],
 ) -> tuple[DatabaseFileGeneration, PrimaryDatabaseFile]:
     """Bring the primary's database file up to date with the log and open it, retrying until that succeeds.

@@ -40,7 +40,7 @@ def primary_status(
         "primary",
         region,
         os.getpid(),
-        _describe_state(core),
+        _describe_primary_state(core),
         core.epoch if core else 0,
         str(leader.commit_position) if leader else "",
         None,
@@ -56,7 +56,7 @@ def primary_status(
     )
 
 
-def _describe_state(core: PrimaryStateMachine | None) -> str:
+def _describe_primary_state(core: PrimaryStateMachine | None) -> str:
     if core is None:
         return "claiming its directory"
     return (
@@ -75,20 +75,20 @@ def _describe_takeover_problem(core: PrimaryStateMachine | None) -> str:
             f"data loss: the committed log entries on {names} conflict with those on the other followers. "
             "Start all of the database's followers"
         )
-    if not core.takeover.awaited_members:
+    if not core.takeover.awaited_absent_members:
         count = len(core.members.current)
         return (
             f"waiting for {majority(count)} of {count} followers to accept this primary. "
             "If this persists, check that the followers' nodes are running"
         )
-    absent = ", ".join(one.follower for one in core.takeover.awaited_members)
+    absent = ", ".join(one.follower for one in core.takeover.awaited_absent_members)
     if not core.takeover.is_blocked_on_absent_members:
         return f"waiting briefly for {absent}, because other followers have restarted"
     return (
         "the database stays closed to prevent data loss: log entry "
         f"{core.takeover.min_adoptable_log_position} was committed, but the "
         f"followers that respond do not have it. A disk may have been restored from a snapshot. Start {absent}, or "
-        f"accept the loss with `raylite resolve {core.name}`"
+        f"accept the loss with `raylite resolve {core.database_name}`"
     )
 
 
@@ -108,7 +108,8 @@ def _list_replication_problems(core: PrimaryStateMachine | None, now: float) -> 
     return [
         *(
             f"data loss: {member.follower} holds committed log entries up to {position} that this database lacks. "
-            f"The follower keeps its log and stores no new writes. Run `raylite resolve {core.name}` to save the "
+            "The follower keeps its log and stores no new writes. "
+            f"Run `raylite resolve {core.database_name}` to save the "
             "follower's data as a SQLite file"
             for member, position in leader.conflicting_follower_commits.items()
         ),

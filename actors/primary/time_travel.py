@@ -10,10 +10,10 @@ from pathlib import Path
 
 from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.features.files.imports import take_snapshot
-from raylite.actors.features.files.transfers import BookmarkedSnapshot
+from raylite.actors.features.files.transfers import SnapshotWithLogPosition
 from raylite.actors.platform import threads
 from raylite.actors.primary.archiving import ArchiveManager
-from raylite.actors.primary.opening import StartupGate
+from raylite.actors.primary.opening import StartupRequestGate
 from raylite.actors.primary.restore_job import RestoreJob
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -44,7 +44,7 @@ class TimeTravel:
         self,
         database: str,
         database_id: str,
-        opening: StartupGate,
+        opening: StartupRequestGate,
         *,
         cold: bool,
         archive: Callable[[], ArchiveManager | None],
@@ -136,14 +136,14 @@ class TimeTravel:
         self._spawn_task(_remove_unused_fork_file_later(primary_directory))
         with contextlib.suppress(Error, OSError):
             await threads.run_in_thread(
-                DatabaseFileGeneration.prepopulate_directory,
+                DatabaseFileGeneration.prepopulate_with_database_file,
                 primary_directory,
                 fork_id,
                 base,
                 snapshot.copy_byte_for_byte,
             )
 
-    async def take_current_snapshot(self) -> BookmarkedSnapshot:
+    async def take_current_snapshot(self) -> SnapshotWithLogPosition:
         """Return a snapshot of the database's current state, once that state is committed. The caller closes it."""
         await self._startup_gate.wait_until_primary_is_open()
         return await take_snapshot(self._startup_gate, self._database_id, "")

@@ -10,7 +10,7 @@ from typing import Final
 from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.audit import FollowerLogAudit, find_missing_logs, member_follower_names
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
@@ -42,26 +42,33 @@ class ClusterOverviewBuilder:
     def __init__(
         self,
         databases: DatabaseEntryStore,
-        surveyor: NodeSurveyor,
+        surveyor: FollowerNodeMonitor,
         followers: FollowerClient,
         audit: FollowerLogAudit,
         dial: ConnectToFollower,
     ) -> None:
-        self._databases, self._node_surveyor, self._follower_client = databases, surveyor, followers
+        self._database_entry_store, self._follower_node_monitor, self._follower_client = (
+            databases,
+            surveyor,
+            followers,
+        )
         self._follower_log_audit, self._connect_to_follower = audit, dial
         self._databases_to_probe: Sequence[DatabaseEntry] = ()
         self._database_count = 0
-        self._reported_provisional_tolerance = False
+        self._has_reported_unverified_fault_tolerance = False
         self._cached_fault_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
 
     @property
-    def provisional_tolerance_warning(self) -> str:
+    def unverified_fault_tolerance_warning(self) -> str:
         """A warning that the reported fault tolerance is provisional, or "" if it is not.
 
         A new registry first checks which followers hold each database's log. With many databases that takes a
         while, and overviews meanwhile say that no node may be lost.
         """
-        if self._reported_provisional_tolerance and not self._follower_log_audit.first_scan_done.is_set():
+        if (
+            self._has_reported_unverified_fault_tolerance
+            and not self._follower_log_audit.first_scan_done.is_set()
+        ):
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
 
@@ -74,21 +81,21 @@ class ClusterOverviewBuilder:
         entries that were last read are used, so that the caller can still see which actors are down.
         """
         present, catalogue, awake = (
-            await self._node_surveyor.followers_on_live_nodes(),
-            self._databases.catalogue,
-            self._databases.awake_databases,
+            await self._follower_node_monitor.followers_on_live_nodes(),
+            self._database_entry_store.catalogue,
+            self._database_entry_store.awake_databases,
         )
         if has_quorum:
             with contextlib.suppress(Unavailable):
                 self._databases_to_probe, self._database_count = (
                     await catalogue.list_page("", MAX_DATABASES_PROBED_PER_OVERVIEW),
-                    await catalogue.count(),
+                    await catalogue.count_databases(),
                 )
         is_covered = (
             self._database_count <= len(self._databases_to_probe)
             or await self._wait_for_first_follower_log_audit()
         )
-        dedicated = [awake.entries_by_name[name] for name in sorted(awake.dedicated_database_names)]
+        dedicated = [awake.entries_by_name[name] for name in sorted(awake.databases_with_own_processes)]
         entries = [one for one in (*self._databases_to_probe, *dedicated) if one.members is not None]
         running = {one.database_id: one.members for one in entries if one.members and not one.is_hibernating}
         audited = (
@@ -118,7 +125,7 @@ class ClusterOverviewBuilder:
             )
         tolerated, is_crowded = self._cached_fault_tolerance[1]
         if not is_covered:
-            tolerated, self._reported_provisional_tolerance = min(tolerated, 0), True
+            tolerated, self._has_reported_unverified_fault_tolerance = min(tolerated, 0), True
 
         # A follower that was replaced everywhere, and whose node is gone, is not missed.
         named = {
@@ -130,7 +137,11 @@ class ClusterOverviewBuilder:
         named = named.union((site.follower for site in present), *audited)
         actors = (
             REGISTRY_ACTOR_NAME,
-            *(site.follower for site in self._node_surveyor.follower_locations if site.follower in named),
+            *(
+                site.follower
+                for site in self._follower_node_monitor.follower_locations
+                if site.follower in named
+            ),
             *hosts,
             *(actor for entry in dedicated for actor in entry.host_actor_by_primary_or_replica),
         )
@@ -174,7 +185,7 @@ async def find_followers_holding_logs(
     rejoined since. The most up-to-date log decides who is a member. A follower that has lost its disk or
     dropped the database is left out.
     """
-    holder_sets: dict[str, dict[str, m.LogStatus]] = {database: {} for database in databases}
+    holder_sets: dict[str, dict[str, m.LogStatusReply]] = {database: {} for database in databases}
     followers = sorted({one.follower for members in databases.values() for one in members.current})
 
     async def inspect_follower(follower: str) -> None:
@@ -187,7 +198,7 @@ async def find_followers_holding_logs(
             for found in await asyncio.wait_for(
                 _fetch_follower_log_statuses(dial, follower, asked), limits.ACTOR_STATUS_TIMEOUT_SECONDS
             ):
-                holder_sets[found.database][follower] = found
+                holder_sets[found.database_id][follower] = found
 
     await asyncio.gather(*(inspect_follower(one) for one in followers))
     return {database: _members_according_to_newest_log(found) for database, found in holder_sets.items()}
@@ -197,20 +208,24 @@ def _is_follower_current_member(members: Members, follower: str) -> bool:
     return any(one.follower == follower for one in members.current)
 
 
-def _members_according_to_newest_log(found: Mapping[str, m.LogStatus]) -> set[str]:
+def _members_according_to_newest_log(found: Mapping[str, m.LogStatusReply]) -> set[str]:
     if not found:
         return set()
-    newest = max(found.values(), key=lambda one: (one.tail.epoch, one.tail.sequence)).members
+    newest = max(
+        found.values(), key=lambda one: (one.last_entry_position.epoch, one.last_entry_position.sequence)
+    ).members
     return {name for name, one in found.items() if Member(name, one.incarnation) in newest.all_members}
 
 
 async def _fetch_follower_log_statuses(
     dial: ConnectToFollower, follower: str, databases: Sequence[str]
-) -> list[m.LogStatus]:
+) -> list[m.LogStatusReply]:
     connection = await dial(follower)
     try:
-        calls = (connection.call(m.InspectLog(one), limits.ACTOR_CALL_TIMEOUT_SECONDS) for one in databases)
+        calls = (
+            connection.call(m.LogStatusRequest(one), limits.ACTOR_CALL_TIMEOUT_SECONDS) for one in databases
+        )
         answers = await asyncio.gather(*calls, return_exceptions=True)
-        return [one for one in answers if isinstance(one, m.LogStatus)]
+        return [one for one in answers if isinstance(one, m.LogStatusReply)]
     finally:
         connection.close()

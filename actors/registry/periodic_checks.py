@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.removal import FollowerDataRemover
 from raylite.actors.registry.placement.reconciler import (
     DatabaseActorReconciler,
@@ -28,12 +28,16 @@ class PeriodicChecks:
         self,
         databases: DatabaseEntryStore,
         reconciler: DatabaseActorReconciler,
-        surveyor: NodeSurveyor,
+        surveyor: FollowerNodeMonitor,
         route_publisher: RoutePublisher,
         removal: FollowerDataRemover,
         spawn: Callable[[Coroutine[object, object, None]], asyncio.Task[None]],
     ) -> None:
-        self._databases, self._reconciler, self._node_surveyor = databases, reconciler, surveyor
+        self._database_entry_store, self._actor_reconciler, self._follower_node_monitor = (
+            databases,
+            reconciler,
+            surveyor,
+        )
         self._route_publisher, self._follower_data_remover, self._spawn_task = route_publisher, removal, spawn
         self._is_catalogue_open = False
         self._node_check_wakeup, self._data_removal_wakeup = asyncio.Event(), asyncio.Event()
@@ -64,14 +68,14 @@ class PeriodicChecks:
         async def extend() -> None:
             nonlocal served
             with contextlib.suppress(Error):  # the next round tries again
-                regions = await self._node_surveyor.regions(cached=True)
+                regions = await self._follower_node_monitor.regions(cached=True)
                 if not served.issuperset(regions):
                     await self._add_replica_regions(regions)
                 served = {*regions}
 
         while True:
             self._node_check_wakeup.clear()
-            await self._node_surveyor.check_nodes_and_start_followers()
+            await self._follower_node_monitor.check_nodes_and_start_followers()
             if self._is_catalogue_open:
                 if checking is None or checking.done():
                     checking = self._spawn_task(self._route_publisher.check_routing_actor())
@@ -82,13 +86,15 @@ class PeriodicChecks:
                     await self._node_check_wakeup.wait()
 
     async def _add_replica_regions(self, regions: Sequence[str]) -> None:
-        await self._databases.catalogue.add_replica_regions(regions)
-        for seen in [*self._databases.awake_databases.entries_by_name.values()]:
+        await self._database_entry_store.catalogue.add_replica_regions(regions)
+        for seen in [*self._database_entry_store.awake_databases.entries_by_name.values()]:
             if entry_with_added_replica_regions(seen, regions).replica_regions != seen.replica_regions:
                 with contextlib.suppress(DatabaseNotFound):
-                    async with self._databases.lock_and_get_current_entry(seen) as entry:
-                        await self._databases.commit_entry(entry_with_added_replica_regions(entry, regions))
-                    self._reconciler.schedule_reconcile(entry.name)
+                    async with self._database_entry_store.lock_and_get_current_entry(seen) as entry:
+                        await self._database_entry_store.commit_entry(
+                            entry_with_added_replica_regions(entry, regions)
+                        )
+                    self._actor_reconciler.schedule_reconcile(entry.name)
 
     async def run_follower_data_removal(self, clock_us: Callable[[], int]) -> None:
         """Have the followers drop deleted databases, until cancelled."""
@@ -96,8 +102,10 @@ class PeriodicChecks:
             self._data_removal_wakeup.clear()
             if self._follower_data_remover.may_have_databases_to_drop:
                 with contextlib.suppress(Error):
-                    present = {site.follower for site in await self._node_surveyor.followers_on_live_nodes()}
-                    await self._follower_data_remover.run(present, clock_us())
+                    present = {
+                        site.follower for site in await self._follower_node_monitor.followers_on_live_nodes()
+                    }
+                    await self._follower_data_remover.drop_deleted_database_logs(present, clock_us())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS):
                     await self._data_removal_wakeup.wait()

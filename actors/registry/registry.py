@@ -26,7 +26,7 @@ from raylite.actors.registry.draining.follower_replacement import DrainingFollow
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
 from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
@@ -45,10 +45,10 @@ from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reports import FailureReportHandler
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
-from raylite.actors.service.metrics import Metric
+from raylite.actors.service.metrics import MetricSample
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage, DatabaseState, Fork
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState, Fork, PageOfDatabaseEntries
 from raylite.policies.config import lease_seconds_above_default
 from raylite.policies.errors import (
     DatabaseExists,
@@ -60,7 +60,7 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
-from raylite.policies.hosting import HostReport, PlacementMode
+from raylite.policies.hosting import HostActorLoadReport, PlacementMode
 from raylite.policies.names import checked_database_name
 from raylite.policies.placement.followers import choose_primary_region, followers_sharing_nodes
 from raylite.policies.placement.replication import ReplicationSetting
@@ -75,7 +75,7 @@ from raylite.policies.status import (
     SystemOverview,
 )
 from raylite.policies.system import (
-    REGISTRY_DATABASE,
+    REGISTRY_DATABASE_NAME,
     FollowerLocation,
     PrimaryConfig,
     Settings,
@@ -109,20 +109,22 @@ class Registry:
         sites: Sequence[FollowerLocation],
         rebuilt: RecoveryPoint | None = None,
     ) -> None:
-        self.primary = primary = CataloguePrimary(
+        self.catalogue_primary = catalogue_primary = CataloguePrimary(
             config, settings, environment, self, self._open_catalogue, self._collect_status_problems
         )
         self._catalogue_database_id, self._settings, self._cluster = config.database_id, settings, cluster
-        self._was_catalogue_never_rebuilt, spawn = rebuilt is None, primary.spawn
-        self._catalogue = catalogue = Catalogue(self._catalogue_database_id, primary.execute)
-        self._token_store = TokenStore(catalogue.run)
+        self._was_catalogue_never_rebuilt, spawn = rebuilt is None, catalogue_primary.spawn
+        self._catalogue = catalogue = Catalogue(self._catalogue_database_id, catalogue_primary.execute)
+        self._token_store = TokenStore(catalogue.run_statement)
         self._message_version_counter = MessageVersionCounter()
         self._database_entry_store = databases = DatabaseEntryStore(
             catalogue, self._on_catalogue_write_in_doubt
         )
         self._awake_databases = databases.awake_databases
 
-        self._node_surveyor = surveyor = NodeSurveyor(cluster, sites, settings.virtual)
+        self._follower_node_monitor = surveyor = FollowerNodeMonitor(
+            cluster, sites, settings.simulated_region_names
+        )
         # A takeover waits out the previous primary's lease. Allow time for a second attempt.
         open_seconds = limits.ACTOR_START_TIMEOUT_SECONDS + 2 * lease_seconds_above_default(settings.config)
         detector = FailureDetector(cluster, lambda: surveyor.follower_locations, open_seconds)
@@ -130,7 +132,7 @@ class Registry:
             self._awake_databases, cluster, self._message_version_counter, detector
         )
         self._follower_client = followers = FollowerClient(
-            primary.request_over_new_connection, primary.dial, self._catalogue_database_id
+            catalogue_primary.request_over_new_connection, catalogue_primary.dial, self._catalogue_database_id
         )
         self._log_bootstrapper = bootstrapper = LogBootstrapper(followers, surveyor, settings.regions)
         self._database_rebuilder = DatabaseRebuilder(
@@ -165,7 +167,7 @@ class Registry:
             catalogue.list_page,
             self._followers_on_live_nodes,
             followers.send_request,
-            self._repair_membership,
+            self._repair_raft_membership,
             self._max_concurrent_repairs,
         )
         self._hibernator = Hibernator(
@@ -196,7 +198,7 @@ class Registry:
             databases, reconciler, supervision, self._membership_repair, self.lookup
         )
         self._database_deleter = DatabaseDeleter(
-            databases, reconciler, cluster, primary.time_us, cold=bool(settings.cold)
+            databases, reconciler, cluster, catalogue_primary.quorum_unix_time_us, cold=bool(settings.cold)
         )
         self._follower_data_remover = FollowerDataRemover(
             catalogue, followers.send_request, cold=bool(settings.cold)
@@ -205,11 +207,11 @@ class Registry:
             catalogue,
             self._follower_data_remover,
             settings,
-            primary.time_us,
-            is_foreign=primary.has_conflicting_archive,
+            catalogue_primary.quorum_unix_time_us,
+            is_foreign=catalogue_primary.has_conflicting_archive,
         )
         self._cluster_overview_builder = ClusterOverviewBuilder(
-            databases, surveyor, followers, self._follower_log_audit, primary.dial
+            databases, surveyor, followers, self._follower_log_audit, catalogue_primary.dial
         )
 
         self._is_catalogue_open, self._catalogue_open_attempted = False, asyncio.Event()
@@ -219,11 +221,11 @@ class Registry:
             databases, reconciler, surveyor, self._route_publisher, self._follower_data_remover, spawn
         )
         self._drain_coordinator = DrainCoordinator(
-            primary,
+            catalogue_primary,
             surveyor,
             NodeEvacuator(databases, moves, hosts, surveyor, self._route_publisher, cluster, settings, spawn),
             DrainingFollowerReplacer(
-                primary, databases, surveyor, self._database_waker, self._hibernator, cluster
+                catalogue_primary, databases, surveyor, self._database_waker, self._hibernator, cluster
             ),
             self._follower_log_audit,
             cluster,
@@ -233,16 +235,16 @@ class Registry:
         spawn(self._periodic_checks.run_node_checks())
 
     def __repr__(self) -> str:
-        return repr(self.primary)
+        return repr(self.catalogue_primary)
 
     def fence(self) -> None:
         """Stop serving at once, without waiting for anything. See `ActorService.fence`."""
-        self.primary.fence()
+        self.catalogue_primary.fence()
 
     async def stop(self) -> None:
         """Stop the background tasks and the catalogue's primary. Other actors keep running."""
         self._follower_client.close()
-        await self.primary.stop()
+        await self.catalogue_primary.stop()
 
     # Startup and background tasks
 
@@ -254,9 +256,9 @@ class Registry:
         """
         await self._wait_until_catalogue_open()
         until = boottime() + limits.CONFIRM_SECONDS
-        while not self.primary.has_quorum() and boottime() < until:  # noqa: ASYNC110 - no event marks a quorum
+        while not self.catalogue_primary.has_quorum() and boottime() < until:  # noqa: ASYNC110 - no event marks a quorum
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
-        return self.primary.epoch
+        return self.catalogue_primary.epoch
 
     async def _wait_until_catalogue_open(self) -> None:
         try:
@@ -268,7 +270,7 @@ class Registry:
             found = self._database_rebuilder.last_error_message or "; ".join((await self.status()).problems)
             doing = found or (
                 "the registry is still starting"
-                if self.primary.replicator
+                if self.catalogue_primary.replicator
                 else "another process has locked its directory"
             )
             raise Unreachable(
@@ -281,7 +283,7 @@ class Registry:
         while True:
             try:
                 await self._catalogue.migrate()
-                await self._database_rebuilder.run()
+                await self._database_rebuilder.record_recovery_points()
                 await self._database_entry_store.load_awake_databases()
                 break
             except NoQuorum:  # followers have gone since the takeover
@@ -293,7 +295,7 @@ class Registry:
                 self._catalogue_open_error = error
                 self._catalogue_open_attempted.set()
                 await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
-        self._message_version_counter.epoch = self.primary.epoch
+        self._message_version_counter.epoch = self.catalogue_primary.epoch
         await self._actor_reconciler.adopt_running_actors()
         self._is_catalogue_open, self._catalogue_open_error = True, None
         self._catalogue_open_attempted.set()
@@ -301,12 +303,12 @@ class Registry:
         for task in (
             self._route_publisher.run(),
             self._placement_balancer.run(),
-            self._periodic_checks.run_follower_data_removal(self.primary.time_us),
+            self._periodic_checks.run_follower_data_removal(self.catalogue_primary.quorum_unix_time_us),
             self._cold_storage_remover.run(),
             self._follower_log_audit.run(),
             self._drain_coordinator.run(),
         ):
-            self.primary.spawn(task)
+            self.catalogue_primary.spawn(task)
 
     def _collect_status_problems(self) -> tuple[str, ...]:
         error = self._catalogue_open_error
@@ -315,31 +317,35 @@ class Registry:
             unopened,
             self._database_rebuilder.last_error_message,
             self._cold_storage_remover.last_error_message,
-            self._cluster_overview_builder.provisional_tolerance_warning,
+            self._cluster_overview_builder.unverified_fault_tolerance_warning,
         )
-        return (*filter(None, own), *self._node_surveyor.problems, *self._actor_reconciler.problems)
+        return (
+            *filter(None, own),
+            *self._follower_node_monitor.problem_messages,
+            *self._actor_reconciler.problem_messages,
+        )
 
     def _on_catalogue_write_in_doubt(self, name: str) -> None:
         self._actor_reconciler.schedule_reconcile(name)
         self._placement_balancer.schedule_placement_check(name)
 
-    def _on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
+    def _on_host_report(self, host: HostSupervisor, report: HostActorLoadReport) -> None:
         self._placement_balancer.on_host_report(host, report)
         self._hibernator.on_host_report(host.name, report)
 
     def _hosted_actors_failing_to_close(self, host: str) -> tuple[str, ...]:
         return self._hibernator.actors_that_failed_to_close(host)
 
-    async def _repair_membership(self, entry: DatabaseEntry, gone: str) -> None:
-        await self._membership_repair.repair(entry, gone)
+    async def _repair_raft_membership(self, entry: DatabaseEntry, gone: str) -> None:
+        await self._membership_repair.repair_hibernating_database(entry, gone)
 
     async def _max_concurrent_repairs(self) -> int:
         return limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE * max(
-            1, len(await self._node_surveyor.nodes_eligible_for_actors(cached=True))
+            1, len(await self._follower_node_monitor.nodes_eligible_for_actors(cached=True))
         )
 
     async def _followers_on_live_nodes(self) -> set[str]:
-        return {site.follower for site in await self._node_surveyor.followers_on_live_nodes()}
+        return {site.follower for site in await self._follower_node_monitor.followers_on_live_nodes()}
 
     # Reading the catalogue
 
@@ -359,13 +365,13 @@ class Registry:
             return await self._database_entry_store.get(entry.name)
 
     async def databases(self) -> list[DatabaseEntry]:
-        """Return all databases, sorted by name. Use `page` if there may be many."""
+        """Return all databases, sorted by name. Use `list_database_page` if there may be many."""
         await self.ready()
         return await self._catalogue.list_databases()
 
-    async def page(
+    async def list_database_page(
         self, pattern: str, after: str, limit: int, offset: int = 0, awake: bool = False
-    ) -> DatabasePage:
+    ) -> PageOfDatabaseEntries:
         """Return up to `limit` databases whose names match a GLOB pattern and sort after `after`.
 
         An empty pattern matches every name. `offset` skips matches, and `awake` leaves out hibernating databases.
@@ -374,31 +380,33 @@ class Registry:
         entries = await self._catalogue.list_page(
             after, max(0, limit), pattern=pattern, offset=offset, awake=awake
         )
-        return DatabasePage(tuple(entries), await self._catalogue.count(pattern, awake=awake))
+        return PageOfDatabaseEntries(
+            tuple(entries), await self._catalogue.count_databases(pattern, awake=awake)
+        )
 
-    async def locate(self, actor: str) -> str:
+    async def locate_host_of_actor(self, actor: str) -> str:
         """Return the name of the host actor that runs a primary or replica, or "" if none does.
 
         This needs no quorum.
         """
         await self._wait_until_catalogue_open()
-        return self._awake_databases.host_of(actor)
+        return self._awake_databases.host_actor_running(actor)
 
     async def locate_hosts_of_actors(self, actors: Sequence[str]) -> list[str]:
         """Return the name of the host actor that runs each primary or replica, or "" where none does."""
         await self._wait_until_catalogue_open()
-        return [self._awake_databases.host_of(actor) for actor in actors]
+        return [self._awake_databases.host_actor_running(actor) for actor in actors]
 
     async def overview(self) -> SystemOverview:
         """Return the actors that should run, and the number of node failures that the system tolerates."""
-        if has_quorum := self.primary.has_quorum():
+        if has_quorum := self.catalogue_primary.has_quorum():
             try:
                 await self._wait_until_catalogue_open()
             except Unreachable:  # the caller wants to know which actors are down
                 has_quorum = False
         overview = await self._cluster_overview_builder.build(
             self._catalogue_database_id,
-            self.primary.members,
+            self.catalogue_primary.members,
             self._host_pool.host_names,
             has_quorum=has_quorum,
         )
@@ -439,19 +447,19 @@ class Registry:
         checked_database_name(name)
         mode = PlacementMode.parse(placement)
         await self.ready()
-        await self._node_surveyor.ensure_followers_in_regions(
+        await self._follower_node_monitor.ensure_followers_in_regions(
             (location_hint, *ReplicationSetting.parse(replication).regions)
         )
-        regions = await self._node_surveyor.regions(cached=True)
+        regions = await self._follower_node_monitor.regions(cached=True)
         if (location_hint or near) not in ("", *regions):  # its first node may have just joined
-            regions = await self._node_surveyor.regions()
+            regions = await self._follower_node_monitor.regions()
         region = (
             choose_primary_region(location_hint or None, near, regions, self._settings.regions) or regions[0]
         )
         replicas = ReplicationSetting.parse(replication).wanted_replica_regions(regions)
         entry = DatabaseEntry(
             database_id or token_hex(16), name, None, region, replicas, replication, wall_us(), fork,
-            is_hibernating=True, placement=mode.value, state=DatabaseState.CREATING,
+            is_hibernating=True, placement_mode=mode.value, state=DatabaseState.CREATING,
         )  # fmt: skip
         async with self._database_entry_store.lock_database_name(name):
             if await self._catalogue.find_by_name(name):  # before followers create logs for it
@@ -471,7 +479,7 @@ class Registry:
                 return await self.wake(name)
         return entry
 
-    async def ensure(
+    async def get_or_create_database(
         self, name: str, location_hint: str, near: str, placement: str = "auto"
     ) -> DatabaseEntry:
         """Return a database's entry. First create the database, or finish its creation, if needed. Safe to repeat."""
@@ -500,7 +508,7 @@ class Registry:
         entry = self._awake_databases.find_by_id(database_id)
         if entry is None or not await self._hibernator.hibernate_if_idle(entry):
             return False
-        await self._route_publisher.flush()
+        await self._route_publisher.publish_pending_changes()
         return True
 
     async def replicate(self, name: str, replication: str, database_id: str = "") -> DatabaseEntry:
@@ -511,9 +519,11 @@ class Registry:
             InvalidName: A region is invalid.
         """
         await self.ready()
-        await self._node_surveyor.ensure_followers_in_regions(ReplicationSetting.parse(replication).regions)
+        await self._follower_node_monitor.ensure_followers_in_regions(
+            ReplicationSetting.parse(replication).regions
+        )
         replicas = ReplicationSetting.parse(replication).wanted_replica_regions(
-            await self._node_surveyor.regions()
+            await self._follower_node_monitor.regions()
         )
         async with self._database_entry_store.lock_database_name(name):
             entry = await self._database_entry_store.get(name, database_id)
@@ -524,7 +534,7 @@ class Registry:
             with contextlib.suppress(Error):  # it goes on in the background
                 await self._actor_reconciler.reconcile(name)
             entry = await self._database_entry_store.get(name)
-        await self._route_publisher.flush()
+        await self._route_publisher.publish_pending_changes()
         return entry
 
     async def set_placement(self, name: str, placement: str, database_id: str = "") -> DatabaseEntry:
@@ -540,12 +550,12 @@ class Registry:
         async with self._database_entry_store.lock_database_name(name):
             entry = await self._database_entry_store.get(name, database_id)
             entry = await self._database_entry_store.commit_entry(
-                msgspec.structs.replace(entry, placement=mode.value)
+                msgspec.structs.replace(entry, placement_mode=mode.value)
             )
         self._placement_balancer.schedule_placement_check(name)
         return entry
 
-    async def open_replica(self, name: str, region: str) -> None:
+    async def start_replica_in_region(self, name: str, region: str) -> None:
         """Start a database's replica in `region`, because a client session reads there for the first time.
 
         Do nothing unless the database is active, and its replica in that region is one that starts on demand.
@@ -571,7 +581,7 @@ class Registry:
             await self._database_deleter.delete(name, database_id)
         finally:
             self._periodic_checks.on_database_deleted()
-        await self._route_publisher.flush()
+        await self._route_publisher.publish_pending_changes()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:
         """Restore a deleted database, given by id or name, from cold storage, and return its catalogue entry.
@@ -633,14 +643,14 @@ class Registry:
         await self.ready()
         return await self._database_rebuilder.build_recovery_report()
 
-    async def publish(self) -> None:
+    async def publish_routing_table(self) -> None:
         """Send the whole routing table to the routing actor, which has none after its restart."""
         await self.ready()
         await self._route_publisher.publish()
 
     # API tokens
 
-    async def add_token(self, token: Token) -> None:
+    async def add_api_token(self, token: Token) -> None:
         """Store a new HTTP API token. Raises `NotAllowed` if its name is taken or there are too many tokens."""
         await self.ready()
         await self._token_store.add(token)
@@ -648,16 +658,16 @@ class Registry:
     async def tokens(self) -> list[Token]:
         """Return all HTTP API tokens, sorted by name."""
         await self.ready()
-        return await self._token_store.all()
+        return await self._token_store.list_tokens()
 
-    async def revoke_token(self, name: str) -> None:
+    async def revoke_api_token(self, name: str) -> None:
         """Delete the HTTP API token with this name. Raises `NotAllowed` if there is none."""
         await self.ready()
         await self._token_store.revoke(name)
 
     # Draining
 
-    async def drain(self, node: str) -> DrainStatus:
+    async def start_node_drain(self, node: str) -> DrainStatus:
         """Start to move all of raylite's actors off a node, and return the drain's progress. Safe to repeat.
 
         Raises:
@@ -671,7 +681,7 @@ class Registry:
         await self.ready()
         return await self._drain_coordinator.status(node)
 
-    async def undrain(self, node: str) -> None:
+    async def undo_node_drain(self, node: str) -> None:
         """Let raylite use a node again. Safe to repeat. Raises `NotAllowed` if Ray drains the node."""
         await self.ready()
         await self._drain_coordinator.undo_drain(node)
@@ -710,26 +720,26 @@ class Registry:
         """
         await self.ready()
         entry = await self._find_database(database_id)
-        near = entry.region if entry else self.primary.region
+        near = entry.region if entry else self.catalogue_primary.region
         return await self._log_bootstrapper.choose_replacement_follower(database_id, near, beside, without)
 
-    async def record_members(self, database_id: str, members: Members) -> None:
+    async def record_raft_membership(self, database_id: str, members: Members) -> None:
         """Durably record which followers hold a database's log, after a Raft membership change."""
         await self.ready()
         if database_id == self._catalogue_database_id:
             await self._cluster.store_registry_members(members)
         else:
-            await self._database_entry_store.record_members(database_id, members)
+            await self._database_entry_store.record_raft_membership(database_id, members)
             self._follower_log_audit.record_database_follower_set(members)
 
-    async def members_of(self, database_id: str) -> Members | None:
+    async def recorded_raft_membership(self, database_id: str) -> Members | None:
         """Return the followers last recorded as holding a database's log, or None if there is no record.
 
         For the database that stores the registry's catalogue, return every follower in the cluster.
         """
         if database_id == self._catalogue_database_id:
             return Members(
-                tuple(Member(site.follower, "") for site in self._node_surveyor.follower_locations)
+                tuple(Member(site.follower, "") for site in self._follower_node_monitor.follower_locations)
             )
         await self.ready()
         entry = await self._find_database(database_id)
@@ -764,18 +774,23 @@ class Registry:
         Return the names of the new followers.
         """
         await self.ready()
-        return await self._node_surveyor.expand_followers_to_more_nodes()
+        return await self._follower_node_monitor.expand_followers_to_more_nodes()
 
-    async def find_colocated_followers(self) -> dict[str, tuple[str, ...]]:
+    async def find_followers_sharing_nodes(self) -> dict[str, tuple[str, ...]]:
         """Return, by database name, the followers to replace in order to spread the database over more nodes.
 
         See `policies.placement.followers.followers_sharing_nodes`.
         """
-        known = {REGISTRY_DATABASE: (member_follower_names(self.primary.members), self.primary.region)}
+        known = {
+            REGISTRY_DATABASE_NAME: (
+                member_follower_names(self.catalogue_primary.members),
+                self.catalogue_primary.region,
+            )
+        }
         known |= {
             one.name: (member_follower_names(one.members), one.region) for one in await self.databases()
         }
-        present, regions = await self._node_surveyor.followers_on_live_nodes(), self._settings.regions
+        present, regions = await self._follower_node_monitor.followers_on_live_nodes(), self._settings.regions
 
         def find() -> dict[str, tuple[str, ...]]:
             found = (
@@ -791,63 +806,63 @@ class Registry:
 
     # The calls that tools make on every primary, which go to the catalogue's
 
-    async def up(self) -> None:
-        """Return once the catalogue's primary is up. See `Primary.up`."""
-        await self.primary.up()
+    async def wait_until_started(self) -> None:
+        """Return once the catalogue's primary is up. See `Primary.wait_until_started`."""
+        await self.catalogue_primary.wait_until_started()
 
     async def endpoint(self) -> Endpoint:
         """Return the network address of the catalogue's primary. See `Primary.endpoint`."""
-        return await self.primary.endpoint()
+        return await self.catalogue_primary.endpoint()
 
     async def ask(self, encoded: bytes) -> bytes:
         """Handle an encoded request to the catalogue's primary. See `Primary.ask`."""
-        return await self.primary.ask(encoded)
+        return await self.catalogue_primary.ask(encoded)
 
     async def leave(self) -> None:
         """Terminate the registry actor without a restart. See `Primary.leave`."""
-        await self.primary.leave()
+        await self.catalogue_primary.leave()
 
     async def status(self) -> ActorStatus:
         """Return the status of the catalogue's primary, with the registry's problems. See `Primary.status`."""
-        return await self.primary.status()
+        return await self.catalogue_primary.status()
 
-    async def metrics(self) -> list[Metric]:
+    async def metrics(self) -> list[MetricSample]:
         """Return the metrics of the catalogue's primary. See `Primary.metrics`."""
-        return await self.primary.metrics()
+        return await self.catalogue_primary.metrics()
 
-    async def insights(self) -> dict[str, StatementTotals]:
-        """Return the statistics of the catalogue's statements. See `Primary.insights`."""
-        return await self.primary.insights()
+    async def sql_statement_statistics(self) -> dict[str, StatementTotals]:
+        """Return the statistics of the catalogue's statements. See `Primary.sql_statement_statistics`."""
+        return await self.catalogue_primary.sql_statement_statistics()
 
-    async def queries(self) -> list[QueryInFlight]:
-        """Return the catalogue's queries in flight. See `Primary.queries`."""
-        return await self.primary.queries()
+    async def list_running_queries(self) -> list[QueryInFlight]:
+        """Return the catalogue's queries in flight. See `Primary.list_running_queries`."""
+        return await self.catalogue_primary.list_running_queries()
 
-    async def cancel(self, number: int) -> None:
-        """Cancel one of the catalogue's queries. See `Primary.cancel`."""
-        await self.primary.cancel(number)
+    async def cancel_query(self, number: int) -> None:
+        """Cancel one of the catalogue's queries. See `Primary.cancel_query`."""
+        await self.catalogue_primary.cancel_query(number)
 
     async def check(self) -> DatabaseFileCheck:
         """Check the integrity of the catalogue's database file. See `Primary.check`."""
-        return await self.primary.check()
+        return await self.catalogue_primary.check()
 
-    async def flush(self) -> None:
-        """Upload the catalogue's committed entries to cold storage. See `Primary.flush`."""
-        await self.primary.flush()
+    async def flush_to_cold_storage(self) -> None:
+        """Upload the catalogue's committed entries to cold storage. See `Primary.flush_to_cold_storage`."""
+        await self.catalogue_primary.flush_to_cold_storage()
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
         """Make the catalogue's primary stop serving, if it has been idle for `idle_seconds`.
 
         Return its Raft membership, or None if it continues to serve. See `Primary.quiesce`.
         """
-        return await self.primary.quiesce(database_id, idle_seconds, compacts)
+        return await self.catalogue_primary.quiesce(database_id, idle_seconds, compacts)
 
     async def replace_follower(self, follower: str, other: str = "") -> str:
         """Replace `follower` in the catalogue's Raft group with `other`, or with an automatic choice if "".
 
         Return the new follower's name, or "" if `follower` was not a member.
         """
-        return await self.primary.replace_follower(follower, other)
+        return await self.catalogue_primary.replace_follower(follower, other)
 
     async def resolve_follower_conflicts(self, others: Sequence[str]) -> list[str]:
         """Reset the followers whose copies of the catalogue's log conflict with its primary's.
@@ -855,11 +870,11 @@ class Registry:
         Entries that the primary's log lacks are lost. `others` names followers to check besides the current
         members. Return messages for the operator.
         """
-        return await self.primary.resolve_follower_conflicts(others)
+        return await self.catalogue_primary.resolve_follower_conflicts(others)
 
     async def resolve_cold_storage_conflict(self, take: bool) -> list[str]:
         """Report whether cold storage holds a history of the catalogue that conflicts with its primary's.
 
         With `take`, supersede that history with the primary's. Return messages for the operator.
         """
-        return await self.primary.resolve_cold_storage_conflict(take)
+        return await self.catalogue_primary.resolve_cold_storage_conflict(take)

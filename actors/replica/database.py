@@ -23,7 +23,7 @@ from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import ReadOutcomeHandler, ReadPool, WriterChangeCounters
-from raylite.actors.scheduler.workers import DatabaseWorkers, SerialJobQueue
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads, SerialJobQueue
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_file_integrity_and_digest
 from raylite.actors.storage.directory import DatabaseDirectory
@@ -60,17 +60,17 @@ class ReplicaDatabase:
         database_id: str,
         database: str,
         settings: Settings,
-        workers: DatabaseWorkers,
+        workers: DatabaseWorkerThreads,
         sink: ReadOutcomeHandler,
     ) -> None:
-        self._workers, self._read_result_handler = workers, sink
+        self._database_workers, self._read_result_handler = workers, sink
         self.disk_full_error: StorageFull | None = None
         self.is_closing = False
         self._database_id, self._database_name, self._settings = database_id, database, settings
         self._write_job_queue = SerialJobQueue(workers)
         self._integrity_check_queue = SerialJobQueue(workers)
-        self._directory: DatabaseDirectory | None = None
-        self._file: ReplicaFile | None = None
+        self._database_directory: DatabaseDirectory | None = None
+        self._replica_file: ReplicaFile | None = None
         self._change_applier: FileChangeApplier | None = None
         self._open_snapshots = OpenSnapshots()
         self._read_pool: ReadPool | None = None
@@ -79,7 +79,7 @@ class ReplicaDatabase:
     @property
     def is_open(self) -> bool:
         """Whether the database can be read and written."""
-        return self._read_pool is not None and self._file is not None
+        return self._read_pool is not None and self._replica_file is not None
 
     @property
     def can_serve_reads(self) -> bool:
@@ -88,20 +88,24 @@ class ReplicaDatabase:
         After a crash it must first complete any partly applied entries. If it started empty, it must first
         catch up with its primary.
         """
-        return self._read_pool is not None and self._file is not None and self._file.can_serve_reads
+        return (
+            self._read_pool is not None
+            and self._replica_file is not None
+            and self._replica_file.can_serve_reads
+        )
 
     def set_catch_up_target(self, committed: Bookmark) -> None:
         """Set the primary's commit position that a new replica must reach before it serves reads.
 
         It is the position at the start of the replication stream. See `ReplicaFile.set_catch_up_target`.
         """
-        if self._file is not None:
-            self._file.set_catch_up_target(committed)
+        if self._replica_file is not None:
+            self._replica_file.set_catch_up_target(committed)
 
     @property
     def wal_bytes(self) -> int:
         """The size of the WAL, including entries that are not yet visible."""
-        return self._file.wal_bytes if self._file else 0
+        return self._replica_file.wal_bytes if self._replica_file else 0
 
     @property
     def is_wal_over_limit(self) -> bool:
@@ -111,8 +115,8 @@ class ReplicaDatabase:
         limit.
         """
         return (
-            self._file is not None
-            and self._file.wal_growth_since_checkpoint_blocked > limits.MAX_REPLICA_WAL_BYTES
+            self._replica_file is not None
+            and self._replica_file.wal_growth_since_checkpoint_blocked > limits.MAX_REPLICA_WAL_BYTES
         )
 
     async def open(self, root: Path, check: CheckPrimaryHasPosition) -> Bookmark:
@@ -120,17 +124,17 @@ class ReplicaDatabase:
 
         If the disk is full, wait for free space.
         """
-        directory = self._directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
+        directory = self._database_directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
             root, self._settings.config.lease_seconds
         )
-        file = self._file = await self._open_file(directory, check)
+        file = self._replica_file = await self._open_file(directory, check)
         self._change_applier = FileChangeApplier(file)
         path, config = str(file.database_path), self._settings.config
         self._read_pool = ReadPool(
             self._database_name,
             path,
             config,
-            self._workers,
+            self._database_workers,
             self,
             self._read_result_handler,
             on_primary=False,
@@ -197,21 +201,21 @@ class ReplicaDatabase:
     @property
     def temp_file_directory(self) -> Path:
         """The directory for the replica's temporary files, such as exports."""
-        assert self._directory is not None, "it is claimed first"
-        return self._directory.temp_file_folder
+        assert self._database_directory is not None, "it is claimed first"
+        return self._database_directory.temp_file_folder
 
     @property
     def directory(self) -> Path:
         """The path of the replica's directory."""
-        assert self._directory is not None, "it is claimed first"
-        return self._directory.path
+        assert self._database_directory is not None, "it is claimed first"
+        return self._database_directory.path
 
     async def take_snapshot(self) -> tuple[Snapshot, Bookmark]:
         """Return a read snapshot of the database, and the position of the last log entry that it includes.
 
         The two match, because the snapshot is taken on the one thread that makes entries visible.
         """
-        file = self._file
+        file = self._replica_file
         if file is None or self.is_closing:
             raise Unreachable(f"database {self._database_name!r}", "the replica is stopping")
 
@@ -238,8 +242,8 @@ class ReplicaDatabase:
 
         A replica need not wait, because it advances this position before it makes an entry visible.
         """
-        assert self._file is not None, "the file is opened before the read pool"
-        return self._file.max_visible_position
+        assert self._replica_file is not None, "the file is opened before the read pool"
+        return self._replica_file.max_visible_position
 
     def writer_change_counters(self) -> WriterChangeCounters:
         """Return zeros for SQLite's change counters and last rowid, because a replica forwards queries that use them.
@@ -266,7 +270,7 @@ class ReplicaDatabase:
         large changes. Changes are never rejected for overload, because the replica's in-memory log already
         includes them, and the primary limits the bytes in flight. For errors, see `FileChangeApplier.apply`.
         """
-        workers = self._workers
+        workers = self._database_workers
         may_run_inline = workers.resources.allows_sql_on_event_loop or (
             workers.may_block_event_loop and _can_apply_on_event_loop(changes)
         )
@@ -296,30 +300,30 @@ class ReplicaDatabase:
 
     async def checkpoint(self) -> None:
         """Checkpoint the WAL. If the disk is full, the WAL keeps growing and the checkpoint is retried later."""
-        assert self._file is not None, "the file is open"
+        assert self._replica_file is not None, "the file is open"
         self._next_checkpoint_at, began = math.inf, boottime()
         try:
-            await self._write_job_queue.run(self._file.checkpoint_if_due)
+            await self._write_job_queue.run(self._replica_file.checkpoint_if_due)
             self._next_checkpoint_at = 2 * boottime() - began  # pause for as long as the checkpoint took
         except StorageFull:
             self._next_checkpoint_at = boottime() + limits.DISK_FULL_RETRY_SECONDS
 
-    def write_heartbeat(self) -> None:
+    def write_heartbeat_for_local_readers(self) -> None:
         """Tell clients that read the replica's file directly that the replica is alive.
 
         They stop reading it after `IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS` without a heartbeat.
         """
-        if self._file is not None and not self.is_closing:
-            self._file.write_heartbeat()
+        if self._replica_file is not None and not self.is_closing:
+            self._replica_file.write_heartbeat_for_local_readers()
 
-    def invalidate_file(self) -> None:
+    def mark_file_unusable(self) -> None:
         """Make the next process that opens this directory start with an empty database."""
-        if self._file is not None:  # otherwise the directory may already belong to the next process
-            self._file.invalidate()
+        if self._replica_file is not None:  # otherwise the directory may already belong to the next process
+            self._replica_file.mark_unusable()
 
     async def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
         """Check the whole database file for corruption. Raise `Unreachable` if it is not open."""
-        file = self._file
+        file = self._replica_file
         if file is None or self.is_closing:
             raise Unreachable(actor, "the replica has not opened its database file yet")
 
@@ -344,13 +348,13 @@ class ReplicaDatabase:
         if self._read_pool is not None:
             await self._read_pool.close()
         await wait_until(lambda: not self._integrity_check_queue)
-        file, self._file = self._file, None
+        file, self._replica_file = self._replica_file, None
         if file is not None:
             await self._write_job_queue.run(self._open_snapshots.close)
             await self._write_job_queue.run(file.close)
-        await self._workers.stop()
-        if self._directory is not None:
-            self._directory.unlock()
+        await self._database_workers.stop()
+        if self._database_directory is not None:
+            self._database_directory.unlock()
 
     @property
     def _initialized_change_applier(self) -> FileChangeApplier:
@@ -358,11 +362,11 @@ class ReplicaDatabase:
         return self._change_applier
 
 
-ReplicaFileChange = core.WriteChunks | core.TruncateChunks | core.PublishToReaders
+ReplicaFileChange = core.AppendChunksToWal | core.TruncateWalChunks | core.PublishToReaders
 
 
 def _can_apply_on_event_loop(changes: Sequence[ReplicaFileChange]) -> bool:
-    writes = [one for one in changes if isinstance(one, core.WriteChunks)]
+    writes = [one for one in changes if isinstance(one, core.AppendChunksToWal)]
     return sum(one.size_bytes for write in writes for one in write.chunks) <= MAX_APPLY_ON_EVENT_LOOP_BYTES
 
 
@@ -375,8 +379,8 @@ class FileChangeApplier:
     """
 
     def __init__(self, file: ReplicaFile) -> None:
-        self._file = file
-        self._disk_full_event = machine.current_machine.new_event()
+        self._replica_file = file
+        self._disk_full_event = machine.current_machine.new_threading_event()
 
     def apply(self, changes: Sequence[ReplicaFileChange]) -> None:
         """Apply log changes to the database file in order, and stop at the first that fails.
@@ -386,10 +390,12 @@ class FileChangeApplier:
             Corrupt: A change cannot be applied, or the file is unusable.
         """
         if self._disk_full_event.is_set():
-            raise StorageFull(str(self._file.database_path), "an earlier log entry did not fit on the disk")
+            raise StorageFull(
+                str(self._replica_file.database_path), "an earlier log entry did not fit on the disk"
+            )
         try:
             for change in changes:
-                self._apply(change)
+                self._apply_one_change(change)
         except StorageFull:
             self._disk_full_event.set()
             raise
@@ -399,20 +405,20 @@ class FileChangeApplier:
 
         Raises `Corrupt` if the database file is unusable.
         """
-        return self._file.discard_unpublished_entries()
+        return self._replica_file.discard_unpublished_entries()
 
     def resume_after_disk_full(self) -> None:
         """Accept log changes again after a full disk. They must follow the newest entry that readers see."""
         self._disk_full_event.clear()
 
-    def _apply(self, change: ReplicaFileChange) -> None:
+    def _apply_one_change(self, change: ReplicaFileChange) -> None:
         match change:
-            case core.WriteChunks():
-                self._file.append(change.chunks, change.encoded)
-            case core.TruncateChunks():
-                self._file.truncate(change.position)
+            case core.AppendChunksToWal():
+                self._replica_file.append_log_chunks(change.chunks, change.encoded)
+            case core.TruncateWalChunks():
+                self._replica_file.discard_log_chunks_after(change.position)
             case core.PublishToReaders():
-                self._file.publish(change.position)
+                self._replica_file.make_visible_to_readers(change.position)
 
 
 class VisibleLogPositionTracker:

@@ -62,14 +62,15 @@ class UnpublishedLogChunk(msgspec.Struct, frozen=True):
 class ReplicaFile:
     """A replica's SQLite file, which one thread writes. Read-only connections in any process can read it.
 
-    These invariants hold: readers see exactly the log up to `published_position`, which is committed. `_pending_chunks`
-    continues from there, chunk by chunk. The database file never holds an uncommitted page.
+    These invariants hold: readers see exactly the log up to `reader_visible_position`, which is committed.
+    `_unpublished_log_chunks` continues from there, chunk by chunk. The database file never holds an uncommitted page.
 
     `StorageFull` changes nothing, unless a checkpoint lost the pending chunks. After that, as after
     `Corrupt`, every call raises `Corrupt`. Readers are not affected.
 
     Attributes:
-        max_visible_position: The newest entry that a reader may have seen. It rises before `published_position` does.
+        max_visible_position: The newest entry that a reader may have seen. It rises before `reader_visible_position`
+            does.
         min_consistent_position: The entry up to which an earlier process may have partly written the file, or None once
             it is reached.
         _wal_bytes_when_checkpoint_blocked: The WAL's size when readers first blocked a checkpoint, or None if the last
@@ -88,11 +89,11 @@ class ReplicaFile:
         With `catches_up`, the file serves no reads until it has reached the position given to
         `set_catch_up_target`.
         """
-        self._file_generation = generation
+        self._database_file_generation = generation
         self.database_path = generation.database_path
-        self.published_position = self.max_visible_position = generation.applied_position
+        self.reader_visible_position = self.max_visible_position = generation.applied_position
         self.min_consistent_position = generation.replay_target_position
-        self._pending_chunks: list[UnpublishedLogChunk] = []
+        self._unpublished_log_chunks: list[UnpublishedLogChunk] = []
         self._committed_unpublished_chunk_count = 0
         self._checkpoint_threshold_wal_bytes = limits.WAL_CHECKPOINT_BYTES
         self._wal_bytes_when_checkpoint_blocked: int | None = None
@@ -114,7 +115,7 @@ class ReplicaFile:
             raise
         self._position_file_writer.set_max_visible_position(self.max_visible_position)
         if self.can_serve_reads:
-            self._position_file_writer.set_visible_position(self.published_position)
+            self._position_file_writer.set_visible_position(self.reader_visible_position)
 
     @classmethod
     def open(cls, directory: DatabaseDirectory, database_id: str) -> ReplicaFile:
@@ -127,7 +128,7 @@ class ReplicaFile:
     @property
     def stored_file_metadata(self) -> DatabaseFileMetadata:
         """The stored record of which log entries the main database file contains, not counting its WAL."""
-        return self._file_generation.file_metadata
+        return self._database_file_generation.file_metadata
 
     @property
     def is_consistent(self) -> bool:
@@ -149,14 +150,18 @@ class ReplicaFile:
     @property
     def last_appended_position(self) -> Bookmark:
         """The position of the last appended log chunk."""
-        return self._pending_chunks[-1].position if self._pending_chunks else self.published_position
+        return (
+            self._unpublished_log_chunks[-1].position
+            if self._unpublished_log_chunks
+            else self.reader_visible_position
+        )
 
     @property
     def wal_bytes(self) -> int:
         """The size of the WAL, including entries that are not yet visible."""
         return self._wal_appender.size_bytes
 
-    def append(self, chunks: Sequence[Chunk], encoded: Sequence[bytes | memoryview]) -> None:
+    def append_log_chunks(self, chunks: Sequence[Chunk], encoded: Sequence[bytes | memoryview]) -> None:
         """Append chunks of log entries to the WAL, invisibly to readers. An entry can span several calls.
 
         `encoded` holds each chunk's bytes, and `chunks` its metadata. The caller has checked that they are
@@ -169,9 +174,9 @@ class ReplicaFile:
                 header, pages = decode_pages(one)
             except Corrupt as error:
                 raise self._mark_corrupt(error.reason) from error
-            self._append_chunk(chunk.position, header, pages)
+            self._append_log_chunk_to_wal(chunk.position, header, pages)
 
-    def publish(self, position: Bookmark) -> None:
+    def make_visible_to_readers(self, position: Bookmark) -> None:
         """Make the appended log visible to new readers up to `position`, the end of a committed entry.
 
         `max_visible_position` advances first. If an earlier process left entries partly written, nothing
@@ -181,7 +186,7 @@ class ReplicaFile:
         """
         self._check_usable()
         count = self._count_pending_chunks_up_to(position)
-        if count and not self._pending_chunks[count - 1].is_last_in_entry:
+        if count and not self._unpublished_log_chunks[count - 1].is_last_in_entry:
             raise self._mark_corrupt(f"bookmark {position} is not the end of a log entry")
         self.max_visible_position = position
         self._position_file_writer.set_max_visible_position(position)
@@ -194,24 +199,29 @@ class ReplicaFile:
             if not self._is_catching_up:
                 self._position_file_writer.set_visible_position(position)
 
-    def truncate(self, position: Bookmark) -> None:
+    def discard_log_chunks_after(self, position: Bookmark) -> None:
         """Discard the log chunks after `position`. Raise `Corrupt` if any is committed or visible to readers."""
         self._check_usable()
         count = self._count_pending_chunks_up_to(position)
         if count < self._committed_unpublished_chunk_count:
             raise self._mark_corrupt(f"cannot roll back to {position}, because later entries are committed")
-        if count < len(self._pending_chunks):
+        if count < len(self._unpublished_log_chunks):
             self._wal_appender.truncate(
-                self._pending_chunks[count - 1].wal_end_position if count else self._wal_appender.published
+                self._unpublished_log_chunks[count - 1].wal_end_position
+                if count
+                else self._wal_appender.visible_end_position
             )
-            del self._pending_chunks[count:]
+            del self._unpublished_log_chunks[count:]
 
     def discard_unpublished_entries(self) -> Bookmark:
         """Discard every entry that no reader sees, and return the visible position. The primary resends the rest."""
         if not self.is_consistent:
-            self._committed_unpublished_chunk_count, self.max_visible_position = 0, self.published_position
-        self.truncate(self.published_position)
-        return self.published_position
+            self._committed_unpublished_chunk_count, self.max_visible_position = (
+                0,
+                self.reader_visible_position,
+            )
+        self.discard_log_chunks_after(self.reader_visible_position)
+        return self.reader_visible_position
 
     def checkpoint(self) -> bool:
         """Copy the log entries that readers see from the WAL into the database file.
@@ -222,17 +232,17 @@ class ReplicaFile:
         self._check_usable()
         if not self.is_consistent:
             return False
-        if not self._wal_appender.published.frame_count:
-            self._file_generation.set_applied_position(self.published_position)
+        if not self._wal_appender.visible_end_position.frame_count:
+            self._database_file_generation.set_applied_position(self.reader_visible_position)
             return True
-        self._file_generation.set_replay_target_position(self.published_position)
-        path = self._file_generation.folder_path
+        self._database_file_generation.set_replay_target_position(self.reader_visible_position)
+        path = self._database_file_generation.folder_path
         with translate_disk_full(path), tempfile.TemporaryFile(dir=path) as saved:
             try:
                 with self._write_lock_guard.release_lock_temporarily():
                     if not self._write_lock_guard.checkpoint_wal():
                         return False
-                    self._file_generation.set_applied_position(self.published_position)
+                    self._database_file_generation.set_applied_position(self.reader_visible_position)
                     self._spool_pending_chunks_to_temp_file(saved)
                     self._write_lock_guard.restart_wal()
             finally:
@@ -263,13 +273,13 @@ class ReplicaFile:
         since = self._wal_bytes_when_checkpoint_blocked
         return 0 if since is None else self.wal_bytes - since
 
-    def write_heartbeat(self) -> None:
+    def write_heartbeat_for_local_readers(self) -> None:
         """Tell clients that read this file directly that the replica is alive. Thread-safe."""
-        self._position_file_writer.write_heartbeat()
+        self._position_file_writer.write_heartbeat_for_local_readers()
 
-    def invalidate(self) -> None:
+    def mark_unusable(self) -> None:
         """Mark the file as unusable, so that the next replica to open this directory starts with an empty database."""
-        self._file_generation.invalidate()
+        self._database_file_generation.invalidate()
 
     def close(self) -> None:
         """Close the file without a checkpoint.
@@ -284,24 +294,30 @@ class ReplicaFile:
 
     # Appending
 
-    def _append_chunk(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> None:
-        continues_entry = bool(self._pending_chunks) and not self._pending_chunks[-1].is_last_in_entry
+    def _append_log_chunk_to_wal(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> None:
+        continues_entry = (
+            bool(self._unpublished_log_chunks) and not self._unpublished_log_chunks[-1].is_last_in_entry
+        )
         if position.sequence != self.last_appended_position.sequence + (not continues_entry):
             raise self._mark_corrupt(f"log entry {position} cannot follow {self.last_appended_position}")
         if pages.page_numbers:
-            frames = self._encode_frames(position, header, pages)
+            frames = self._encode_wal_frames(position, header, pages)
             written = self._wal_appender.append(frames, starts_entry=not continues_entry)
         elif continues_entry:
             raise self._mark_corrupt(f"log entry {position} continues with a part that has no pages")
         else:
             written = None
-        self._pending_chunks.append(
+        self._unpublished_log_chunks.append(
             UnpublishedLogChunk(
-                position, header.is_last_in_entry, header.database_page_count, self._wal_appender.end, written
+                position,
+                header.is_last_in_entry,
+                header.database_page_count,
+                self._wal_appender.end_position,
+                written,
             )
         )
 
-    def _encode_frames(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> bytearray:
+    def _encode_wal_frames(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> bytearray:
         count = len(pages.page_numbers)
         if header.page_size != PAGE_SIZE:
             raise self._mark_corrupt(f"log entry {position} has an unexpected page size ({header.page_size})")
@@ -317,13 +333,14 @@ class ReplicaFile:
 
     def _count_pending_chunks_up_to(self, position: Bookmark) -> int:
         """Return the number of pending log chunks up to `position`. Raise `Corrupt` if it is not among them."""
-        if position.digest == self.published_position.digest:
+        if position.digest == self.reader_visible_position.digest:
             return 0
-        for count, pending in enumerate(self._pending_chunks, 1):
+        for count, pending in enumerate(self._unpublished_log_chunks, 1):
             if pending.position.digest == position.digest:
                 return count
         raise self._mark_corrupt(
-            f"log entry {position} is not among the entries that the replica received after {self.published_position}"
+            f"log entry {position} is not among the entries "
+            f"that the replica received after {self.reader_visible_position}"
         )
 
     def _reaches_min_consistent_position(self, count: int) -> bool:
@@ -334,7 +351,7 @@ class ReplicaFile:
         goal = self.min_consistent_position
         if goal is None or any(
             pending.is_last_in_entry and pending.position.digest == goal.digest
-            for pending in self._pending_chunks[:count]
+            for pending in self._unpublished_log_chunks[:count]
         ):
             return True
         if (
@@ -347,7 +364,7 @@ class ReplicaFile:
         return False
 
     def _make_chunks_visible(self, count: int) -> None:
-        visible = self._pending_chunks[:count]
+        visible = self._unpublished_log_chunks[:count]
         # the first header goes last, so WAL recovery finds all of the entries or none
         for pending in reversed(visible):
             if pending.appended_frames:
@@ -355,19 +372,23 @@ class ReplicaFile:
         commits = [pending for pending in visible if pending.appended_frames and pending.is_last_in_entry]
         if commits:
             self._wal_appender.publish_frames(commits[-1].wal_end_position, commits[-1].database_page_count)
-        self.published_position, self.min_consistent_position, self._committed_unpublished_chunk_count = (
+        (
+            self.reader_visible_position,
+            self.min_consistent_position,
+            self._committed_unpublished_chunk_count,
+        ) = (
             self.max_visible_position,
             None,
             0,
         )
-        del self._pending_chunks[:count]
+        del self._unpublished_log_chunks[:count]
 
     # Checkpoints
 
     def _spool_pending_chunks_to_temp_file(self, saved: IO[bytes]) -> None:
-        for pending in self._pending_chunks:
+        for pending in self._unpublished_log_chunks:
             if pending.appended_frames:
-                saved.write(self._wal_appender.read(pending.appended_frames))
+                saved.write(self._wal_appender.read_back_frames(pending.appended_frames))
         saved.seek(0)
 
     def _reappend_pending_chunks_to_wal(self, saved: IO[bytes]) -> bool:
@@ -375,13 +396,13 @@ class ReplicaFile:
 
         Return False if SQLite did not restart the WAL.
         """
-        chunks = self._pending_chunks
+        chunks = self._unpublished_log_chunks
         try:
             if not self._wal_appender.detect_wal_restart():
                 return False
-            self._pending_chunks = []
+            self._unpublished_log_chunks = []
             for pending in chunks:
-                self._pending_chunks.append(self._reappend_chunk_after_wal_restart(pending, saved))
+                self._unpublished_log_chunks.append(self._reappend_chunk_after_wal_restart(pending, saved))
         except BaseException as error:
             self._mark_corrupt(
                 "uncommitted log entries were lost during a checkpoint: "
@@ -395,12 +416,12 @@ class ReplicaFile:
     ) -> UnpublishedLogChunk:
         written = pending.appended_frames
         if written:
-            size = (written.end.frame_count - written.start.frame_count) * FRAME_BYTES
+            size = (written.end_position.frame_count - written.start_position.frame_count) * FRAME_BYTES
             written = self._wal_appender.append(
                 bytearray(saved.read(size)), starts_entry=bool(written.deferred_first_frame_header)
             )
         return msgspec.structs.replace(
-            pending, wal_end_position=self._wal_appender.end, appended_frames=written
+            pending, wal_end_position=self._wal_appender.end_position, appended_frames=written
         )
 
     # Errors

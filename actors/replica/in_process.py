@@ -20,7 +20,7 @@ from typing import Final
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.read_counter import ReadCounter
+from raylite.actors.replica.read_counter import ReadQueryCounter
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.directory import (
@@ -37,9 +37,9 @@ from raylite.policies.query import Query
 
 _MAX_VISIBLE_POSITION_OFFSET: Final = 0
 _VISIBLE_POSITION_OFFSET: Final = 2 * PACKED_BOOKMARK_BYTES
-_HEARTBEAT_OFFSET: Final = 4 * PACKED_BOOKMARK_BYTES
-_HEARTBEAT_STRUCT = struct.Struct("=d")
-_BOOT_ID_OFFSET: Final = _HEARTBEAT_OFFSET + _HEARTBEAT_STRUCT.size
+_HEARTBEAT_TIME_OFFSET: Final = 4 * PACKED_BOOKMARK_BYTES
+_HEARTBEAT_TIME_STRUCT = struct.Struct("=d")
+_BOOT_ID_OFFSET: Final = _HEARTBEAT_TIME_OFFSET + _HEARTBEAT_TIME_STRUCT.size
 _POSITION_FILE_BYTES: Final = _BOOT_ID_OFFSET + 36
 _MAX_TORN_POSITION_READ_ATTEMPTS: Final = 100
 _ReaderLockFdAndSqliteEngine = tuple[int, Engine | None]
@@ -48,7 +48,7 @@ _ReaderLockFdAndSqliteEngine = tuple[int, Engine | None]
 The lock is on the file in which the replica publishes its visible log position.
 """
 _OPEN_REPLICAS_LOCK: Final = threading.Lock()
-_OPEN_REPLICAS: Final[dict[Path, InProcessReplica]] = {}
+_OPEN_REPLICAS_BY_PATH: Final[dict[Path, InProcessReplica]] = {}
 
 
 def current_boot_id() -> bytes:
@@ -88,12 +88,12 @@ class PositionFileWriter:
         """Write the log position up to which every new reader is certain to see all entries."""
         self._write_log_position(_VISIBLE_POSITION_OFFSET, position)
 
-    def write_heartbeat(self) -> None:
+    def write_heartbeat_for_local_readers(self) -> None:
         """Record that the replica is alive.
 
         This must recur within `limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS`.
         """
-        _HEARTBEAT_STRUCT.pack_into(self._mmap_view, _HEARTBEAT_OFFSET, boottime())
+        _HEARTBEAT_TIME_STRUCT.pack_into(self._mmap_view, _HEARTBEAT_TIME_OFFSET, boottime())
 
     def close(self) -> None:
         """Unmap the file."""
@@ -126,10 +126,10 @@ class InProcessReplica:
             self._position_file_mmap = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES, access=mmap.ACCESS_READ)
         if self._position_file_mmap[_BOOT_ID_OFFSET:] != current_boot_id():
             raise ValueError("the replica's copy was written before the last reboot")
-        self._idle_readers: deque[_ReaderLockFdAndSqliteEngine] = deque()
+        self._idle_read_connections: deque[_ReaderLockFdAndSqliteEngine] = deque()
         self._sqlite_engines: list[Engine] = []
         self._is_closed = False
-        self.unreported_read_counter = ReadCounter()
+        self.unreported_read_counter = ReadQueryCounter()
         self._decode_log_position = lru_cache(_MAX_TORN_POSITION_READ_ATTEMPTS)(Bookmark.unpack)
 
     @classmethod
@@ -140,7 +140,7 @@ class InProcessReplica:
         ):  # held by another thread, or by one that was lost in a fork
             return None
         try:
-            last = _OPEN_REPLICAS.get(directory)
+            last = _OPEN_REPLICAS_BY_PATH.get(directory)
             if last is not None:
                 if last.is_alive:
                     return last
@@ -151,7 +151,7 @@ class InProcessReplica:
                     return None
             for folder in list_generation_folders(directory):
                 with contextlib.suppress(OSError, ValueError):
-                    _OPEN_REPLICAS[directory] = replica = cls(folder, config)
+                    _OPEN_REPLICAS_BY_PATH[directory] = replica = cls(folder, config)
                     if replica.is_alive:
                         return replica
             return None
@@ -164,11 +164,11 @@ class InProcessReplica:
         if not _OPEN_REPLICAS_LOCK.acquire(blocking=False):
             return
         try:
-            for one, replica in [*_OPEN_REPLICAS.items()]:
+            for one, replica in [*_OPEN_REPLICAS_BY_PATH.items()]:
                 if not replica.is_alive:
                     replica.close()
                     if not replica.has_connections:
-                        del _OPEN_REPLICAS[one]
+                        del _OPEN_REPLICAS_BY_PATH[one]
         finally:
             _OPEN_REPLICAS_LOCK.release()
 
@@ -180,7 +180,7 @@ class InProcessReplica:
     @property
     def is_alive(self) -> bool:
         """Whether this process has the file open, and the replica's heartbeat is recent."""
-        (alive,) = _HEARTBEAT_STRUCT.unpack_from(self._position_file_mmap, _HEARTBEAT_OFFSET)
+        (alive,) = _HEARTBEAT_TIME_STRUCT.unpack_from(self._position_file_mmap, _HEARTBEAT_TIME_OFFSET)
         return (
             not self._is_closed
             and boottime() - alive < limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS
@@ -196,7 +196,7 @@ class InProcessReplica:
         behind `seen`, the newest position that the client has seen. Only that actor can tell whether a
         position of an earlier epoch is still valid.
         """
-        reader = self._acquire_reader()
+        reader = self._acquire_read_connection()
         if reader is None:
             return None
         marks, engine = reader
@@ -230,8 +230,8 @@ class InProcessReplica:
             raise
         finally:
             machine.current_machine.unlock_file(marks)
-            self._idle_readers.append((marks, engine))
-            if self._is_closed or len(self._idle_readers) > limits.MAX_IDLE_IN_PROCESS_CONNECTIONS:
+            self._idle_read_connections.append((marks, engine))
+            if self._is_closed or len(self._idle_read_connections) > limits.MAX_IDLE_IN_PROCESS_CONNECTIONS:
                 self.close_idle_connections(0 if self._is_closed else limits.MAX_IDLE_IN_PROCESS_CONNECTIONS)
         if max_visible is None or execution.wrote or execution.needs_writer or execution.error is not None:
             return None
@@ -245,9 +245,9 @@ class InProcessReplica:
 
     def close_idle_connections(self, kept: int = 0) -> None:
         """Close all but `kept` of the idle connections."""
-        while len(self._idle_readers) > kept and os.getpid() == self._creator_pid:
+        while len(self._idle_read_connections) > kept and os.getpid() == self._creator_pid:
             try:
-                marks, engine = self._idle_readers.pop()
+                marks, engine = self._idle_read_connections.pop()
             except IndexError:
                 return
             os.close(marks)
@@ -255,10 +255,10 @@ class InProcessReplica:
                 engine.close()
                 self._sqlite_engines.remove(engine)
 
-    def _acquire_reader(self) -> _ReaderLockFdAndSqliteEngine | None:
+    def _acquire_read_connection(self) -> _ReaderLockFdAndSqliteEngine | None:
         """Return an idle reader or a new one, or None if the replica's files are gone."""
         try:
-            return self._idle_readers.pop()
+            return self._idle_read_connections.pop()
         except IndexError:
             pass
         try:

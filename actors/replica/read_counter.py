@@ -19,7 +19,7 @@ from raylite.policies.status import StatementTotals
 _FIRST_LATENCY_BUCKET_BOUND_MS: Final = 1000 * 2.0**FIRST_LATENCY_BUCKET_LOG2_SECONDS
 
 
-class ReadCounter:
+class ReadQueryCounter:
     """Accumulates statistics of read queries in bounded memory until `take_unreported_read_counts` collects them.
 
     It is thread-safe.

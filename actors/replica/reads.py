@@ -22,12 +22,12 @@ class PendingReads:
         self._restart_replica: Callable[[Error], None] | None = restart
         self._result_futures: dict[ScheduledRequest, asyncio.Future[ReadResultWithLogPosition]] = {}
 
-    async def run(self, pool: ReadPool, request: ScheduledRequest) -> ReadResultWithLogPosition:
+    async def run_read_in_pool(self, pool: ReadPool, request: ScheduledRequest) -> ReadResultWithLogPosition:
         """Run a read in the pool and return its result.
 
         Raises `Overloaded` if the process has reached its limit of queries in flight.
         """
-        pool.admission_control.raise_if_too_many_queries(pool.name, len(self._result_futures))
+        pool.admission_control.raise_if_too_many_queries(pool.database_name, len(self._result_futures))
         result: asyncio.Future[ReadResultWithLogPosition] = asyncio.get_running_loop().create_future()
         self._result_futures[request] = result
         pool.admission_control.queries_in_flight += 1
@@ -41,8 +41,8 @@ class PendingReads:
         self, request: ScheduledRequest, execution: ExecutionResult, position: Bookmark
     ) -> None:
         """Pass a finished read's result to its waiting caller at once, because a replica shows only committed data."""
-        request.apply_event(RequestEvent.FINISH)
-        request.apply_event(RequestEvent.RESPOND)
+        request.apply_event(RequestEvent.FINISH_EXECUTION)
+        request.apply_event(RequestEvent.SEND_RESPONSE)
         if not (result := self._result_futures.pop(request)).done():
             result.set_result((execution, position))
 

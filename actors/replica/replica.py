@@ -17,9 +17,9 @@ from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.core.history import LogHistory
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
-from raylite.actors.features.files.transfers import BookmarkedSnapshot, ExportRequestHandler
+from raylite.actors.features.files.transfers import ExportRequestHandler, SnapshotWithLogPosition
 from raylite.actors.features.live.watchers import LongPollServer
-from raylite.actors.hosting import ProcessContext
+from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, wall_seconds
 from raylite.actors.platform.shutdown import RunOnceShutdown
@@ -31,7 +31,7 @@ from raylite.actors.scheduler.cursors import Cursor, CursorManager
 from raylite.actors.scheduler.past_read import run_time_travel_query
 from raylite.actors.scheduler.read_pool import ReadResultWithLogPosition
 from raylite.actors.scheduler.request import ScheduledRequest
-from raylite.actors.scheduler.workers import DatabaseWorkers
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -40,7 +40,7 @@ from raylite.actors.storage.spool import ImportExportTempFolder
 from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.cursor import CursorRequest
 from raylite.policies.errors import (
     BookmarkError,
@@ -51,11 +51,11 @@ from raylite.policies.errors import (
     StorageFull,
     Unreachable,
 )
-from raylite.policies.features.transfer import CloseTransfer, OpenExport, ReadExport
-from raylite.policies.query import Answer, Failure, Query, Watch
+from raylite.policies.features.transfer import CloseTransferRequest, ReadExportPartRequest, StartExportRequest
+from raylite.policies.query import Answer, Failure, LongPollOptions, Query
 from raylite.policies.read_counts import InProcessReadCounts
 from raylite.policies.status import ActorStatus, DatabaseFileCheck
-from raylite.policies.system import ReplicaConfig, Settings, primary_name, replica_name
+from raylite.policies.system import ReplicaConfig, Settings, primary_actor_name, replica_actor_name
 
 
 class Replica(ActorService):
@@ -66,35 +66,37 @@ class Replica(ActorService):
         config: ReplicaConfig,
         settings: Settings,
         environment: ActorEnvironment,
-        hosting: ProcessContext | None = None,
+        hosting: SharedProcessResources | None = None,
     ) -> None:
         self.config = config
-        self.process_context = hosting or ProcessContext.for_dedicated_actor(
-            config.database, settings.config, environment.crash
+        self.process_context = hosting or SharedProcessResources.for_dedicated_actor(
+            config.database, settings.config, environment.crash_and_restart_actor
         )
         super().__init__(
-            replica_name(config.database, config.region),
+            replica_actor_name(config.database, config.region),
             config.region,
             settings,
             environment,
             host=self.process_context.host,
         )
-        self._pending_reads = PendingReads(self.crash_soon)
-        workers = DatabaseWorkers(config.database, environment.crash, self.process_context.sql_resources)
+        self._pending_reads = PendingReads(self.crash_after_short_delay)
+        workers = DatabaseWorkerThreads(
+            config.database, environment.crash_and_restart_actor, self.process_context.sql_resources
+        )
         self._replica_database = ReplicaDatabase(
             config.database_id, config.database, settings, workers, self._pending_reads
         )
-        self._visible_position = VisibleLogPositionTracker(initial_bookmark(config.database_id))
+        self._visible_position = VisibleLogPositionTracker(empty_log_bookmark(config.database_id))
         self._log_subscription: LogSubscription | None = None
         self._export_request_handler: ExportRequestHandler | None = None
-        self._cursors: CursorManager | None = None
+        self._cursor_manager: CursorManager | None = None
         self._time_travel_reader: ReplicaTimeTravelReader | None = None
         self.live_query_server: LongPollServer | None = None
         self.idle_timer = IdleTimer()
         self._file_open_finished_event, self._idempotent_shutdown = asyncio.Event(), RunOnceShutdown()
-        self.spawn(self._start())
+        self.spawn(self._open_database_and_subscribe())
 
-    async def up(self) -> None:
+    async def wait_until_started(self) -> None:
         """Wait, for a limited time, until a hosted replica's database file has opened or failed to open.
 
         A host actor uses this to pace the starts of its replicas. A dedicated replica returns at once.
@@ -104,7 +106,7 @@ class Replica(ActorService):
                 async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS):
                     await self._file_open_finished_event.wait()
 
-    async def _start(self) -> None:
+    async def _open_database_and_subscribe(self) -> None:
         config = self.config
         certain = await self._replica_database.open(
             self.data_subdirectory(config.directory), self._check_primary_has_position
@@ -120,7 +122,7 @@ class Replica(ActorService):
             await threads.run_in_thread(ImportExportTempFolder, self._replica_database.temp_file_directory),
             self._take_export_snapshot,
         )
-        self._cursors = CursorManager(
+        self._cursor_manager = CursorManager(
             config.database,
             self._replica_database.temp_file_directory,
             self.settings.config,
@@ -129,7 +131,7 @@ class Replica(ActorService):
         )
         self.idle_timer.is_busy_callbacks += (
             self._export_request_handler.has_open_exports,
-            self._cursors.has_open_cursors,
+            self._cursor_manager.has_open_cursors,
         )
         if not self.is_fenced:
             self._log_subscription = LogSubscription(
@@ -143,15 +145,15 @@ class Replica(ActorService):
         Return None if it does, or else the position at which the primary's log starts. Without a response,
         trust cold storage and return None, so that a partitioned region can still read.
         """
-        request = m.ReadChunks(self.config.database_id, "", position, 0)
+        request = m.ReadChunksRequest(self.config.database_id, "", position, 0)
         with suppress(TimeoutError):
             async with asyncio.timeout(limits.ARCHIVED_LOG_VALIDATION_WAIT_SECONDS):
                 while True:
                     with suppress(Error):
                         reply = await self.request_over_new_connection(
-                            primary_name(self.config.database), request
+                            primary_actor_name(self.config.database), request
                         )
-                        return reply.base if isinstance(reply, m.PositionNotFound) else None
+                        return reply.log_base_position if isinstance(reply, m.PositionNotFound) else None
                     await asyncio.sleep(limits.ACTOR_LOOKUP_RETRY_SECONDS)
         return None
 
@@ -164,22 +166,22 @@ class Replica(ActorService):
 
         The primary's log arrives separately, on the connection that the replica dialled.
         """
-        self._check_running()
+        self._raise_if_not_running()
         self.idle_timer.reset()
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             if payload.watch is not None:
                 return self._submit_live_query(payload, payload.watch)
             return self._start_local_read_if_ready(payload) or self._serve_after_wait_or_forward(payload)
-        if isinstance(payload, CursorRequest) and self._cursors is not None:
-            return self._cursors.handle_request(payload)
+        if isinstance(payload, CursorRequest) and self._cursor_manager is not None:
+            return self._cursor_manager.handle_request(payload)
         if (
-            isinstance(payload, OpenExport | ReadExport | CloseTransfer)
+            isinstance(payload, StartExportRequest | ReadExportPartRequest | CloseTransferRequest)
             and self._export_request_handler is not None
         ):
             return self._export_request_handler.handle_request(payload)
         raise Unreachable(self.name, "the replica is still starting, or serves a different database")
 
-    def _submit_live_query(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
+    def _submit_live_query(self, query: Query, watch: LongPollOptions) -> Awaitable[Answer | Failure]:
         if self.live_query_server is None:
             self.live_query_server = LongPollServer(
                 self,
@@ -198,9 +200,9 @@ class Replica(ActorService):
         """
         if self._log_subscription is None or not self._replica_database.can_serve_reads:
             raise Unreachable(self.name, "the replica has not caught up with the primary yet")
-        return self._visible_position.position, self._log_subscription.replica_log.log_history
+        return self._visible_position.position, self._log_subscription.replica_log_state.log_history
 
-    def _check_running(self) -> None:
+    def _raise_if_not_running(self) -> None:
         if self.is_fenced:
             raise Unreachable(self.name, "the replica has stopped")
 
@@ -211,7 +213,7 @@ class Replica(ActorService):
 
         `waited` is the time in seconds since the query arrived.
         """
-        self._check_running()
+        self._raise_if_not_running()
         subscription = self._log_subscription
         if (
             subscription is None
@@ -222,7 +224,7 @@ class Replica(ActorService):
         ):
             return None
         if query.bookmark:
-            bookmark, history = Bookmark.parse(query.bookmark), subscription.replica_log.log_history
+            bookmark, history = Bookmark.parse(query.bookmark), subscription.replica_log_state.log_history
             history.check_same_database(bookmark)
             if not self._visible_position.has_reached_bookmark(bookmark):
                 return None
@@ -243,11 +245,11 @@ class Replica(ActorService):
         """
         query, request.cursor = request.query, self._prepare_cursor(request.query)
         try:
-            with self.idle_timer.track_query(query):
-                execution, position = found or await self._pending_reads.run(
+            with self.idle_timer.mark_busy_during_query(query):
+                execution, position = found or await self._pending_reads.run_read_in_pool(
                     self._replica_database.read_pool, request
                 )
-            self._check_running()
+            self._raise_if_not_running()
             if isinstance(execution.error, Corrupt):
                 return await self._forward_query_and_rebuild_file(query, request.deadline, execution.error)
             if execution.needs_writer:
@@ -262,7 +264,7 @@ class Replica(ActorService):
         A time-travel query runs on a restored file. Another read waits until the replica reaches the query's
         bookmark. If that is not possible, or the query asks for the primary, it is forwarded there.
         """
-        with self.idle_timer.track_query(query):
+        with self.idle_timer.mark_busy_during_query(query):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
             if query.at and self._time_travel_reader is not None and not query.primary:
@@ -286,13 +288,15 @@ class Replica(ActorService):
         Unless the primary reports corruption too, the replica restarts with an empty database.
         """
         answer = await self._forward_to_primary(query, deadline)
-        if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
-            self._replica_database.invalidate_file()
-            self.environment.crash(error)
+        if not self.is_fenced and not (
+            isinstance(answer, Failure) and answer.error_class_name == Corrupt.__name__
+        ):
+            self._replica_database.mark_file_unusable()
+            self.environment.crash_and_restart_actor(error)
         return answer
 
     def _prepare_cursor(self, query: Query) -> Cursor | None:
-        return self._cursors.prepare(query) if self._cursors else None
+        return self._cursor_manager.create_cursor_if_batched(query) if self._cursor_manager else None
 
     def _on_cursor_found_corruption(self, error: Corrupt) -> None:
         """Restart the replica with an empty database, because a cursor found the file corrupt.
@@ -300,22 +304,22 @@ class Replica(ActorService):
         The cursor has already sent rows, so its query cannot be forwarded to the primary.
         """
         if not self.is_fenced:
-            self._replica_database.invalidate_file()
-            self.crash_soon(error)
+            self._replica_database.mark_file_unusable()
+            self.crash_after_short_delay(error)
 
-    async def _take_export_snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
+    async def _take_export_snapshot(self, request: StartExportRequest) -> SnapshotWithLogPosition:
         """Return a read snapshot for an export, with the position of the last log entry that it includes.
 
         First wait for the replica to reach `request.min_bookmark`. Raise `Unreachable` if that takes too long.
         """
-        if request.database != self.config.database_id or not await self._wait_for_bookmark(
+        if request.database_id != self.config.database_id or not await self._wait_for_bookmark(
             request.min_bookmark
         ):
             raise Unreachable(
                 self.name, f"the replica has not caught up with {request.min_bookmark or 'the primary'} yet"
             )
-        self._check_running()
-        return BookmarkedSnapshot(*await self._replica_database.take_snapshot())
+        self._raise_if_not_running()
+        return SnapshotWithLogPosition(*await self._replica_database.take_snapshot())
 
     async def _wait_for_bookmark(self, bookmark_text: str) -> bool:
         """Wait briefly until readers see the log up to a client's bookmark, and return whether they do.
@@ -326,7 +330,10 @@ class Replica(ActorService):
             return False
         if not bookmark_text:
             return self._replica_database.can_serve_reads
-        bookmark, history = Bookmark.parse(bookmark_text), self._log_subscription.replica_log.log_history
+        bookmark, history = (
+            Bookmark.parse(bookmark_text),
+            self._log_subscription.replica_log_state.log_history,
+        )
         history.check_same_database(bookmark)
         if not await self._visible_position.wait_for_bookmark(
             bookmark, lambda: self._replica_database.can_serve_reads
@@ -340,7 +347,7 @@ class Replica(ActorService):
         connection = self._log_subscription.connection if self._log_subscription else None
         if connection is None:
             raise Unreachable(
-                primary_name(self.config.database),
+                primary_actor_name(self.config.database),
                 f"this primary is not connected to {self.name}, so that replica cannot forward the query",
             )
         remaining = max(0.0, deadline - boottime())
@@ -368,14 +375,16 @@ class Replica(ActorService):
 
         Unlike a primary, a replica keeps no recent log entries or idempotency keys in memory.
         """
-        return self._log_subscription.replica_log.log_history.memory_bytes if self._log_subscription else 0
+        return (
+            self._log_subscription.replica_log_state.log_history.memory_bytes if self._log_subscription else 0
+        )
 
     def fence(self) -> None:
         """Immediately stop serving reads and applying log entries. See `ActorService.fence`."""
         self._replica_database.is_closing = True
         self._replica_database.stop_reads()
-        if self._cursors is not None:
-            self._cursors.stop()
+        if self._cursor_manager is not None:
+            self._cursor_manager.stop()
         if self.live_query_server is not None:
             self.live_query_server.stop()
         self._file_open_finished_event.set()
@@ -386,14 +395,14 @@ class Replica(ActorService):
     async def stop(self) -> None:
         """Fence the replica, close its database and unlock its directory, in that order."""
         self.fence()
-        await self._idempotent_shutdown.run(self._close)
+        await self._idempotent_shutdown.run(self._stop_and_close_database)
 
-    async def _close(self) -> None:
+    async def _stop_and_close_database(self) -> None:
         await super().stop()
         if self._export_request_handler is not None:
             await self._export_request_handler.stop()
-        if self._cursors is not None:
-            await self._cursors.close()
+        if self._cursor_manager is not None:
+            await self._cursor_manager.close()
         await self._replica_database.close()
         await self.process_context.stop_unless_owned_by_host()
 
@@ -401,7 +410,7 @@ class Replica(ActorService):
         """Check the whole database file for corruption. Raise `Unreachable` if it is not open yet."""
         return await self._replica_database.check_integrity(self.name, self.region)
 
-    async def count_reads(self, database_id: str, counts: InProcessReadCounts) -> None:
+    async def record_client_side_reads(self, database_id: str, counts: InProcessReadCounts) -> None:
         """Add the reads that a client ran directly on the replica's file to the query statistics.
 
         Counts for an earlier database with the same name are ignored.
@@ -413,7 +422,7 @@ class Replica(ActorService):
         """Return the queries in progress and the running cursors, each with its start time."""
         return (
             *self.idle_timer.queries_in_progress.values(),
-            *(self._cursors.running_queries if self._cursors else ()),
+            *(self._cursor_manager.running_queries if self._cursor_manager else ()),
         )
 
     async def status(self) -> ActorStatus:
@@ -431,7 +440,7 @@ class Replica(ActorService):
         lag_ms = self._visible_position.recent_lag_ms if connected and local.disk_full_error is None else None
         return ActorStatus(
             self.name, "replica", self.region, os.getpid(), "serving" if local.can_serve_reads else "catching up",
-            subscription.replica_log.epoch if subscription else 0, str(self._visible_position.position),
+            subscription.replica_log_state.epoch if subscription else 0, str(self._visible_position.position),
             lag_ms, local.wal_bytes,
             problems=problems, idle_seconds=self.idle_timer.idle_seconds,
             work=self.query_responder.overall_query_statistics,
@@ -453,7 +462,7 @@ class ReplicaTimeTravelReader:
 
     def __init__(self, settings: Settings, database_id: str, directory: Path) -> None:
         self._settings, self._database_id = settings, database_id
-        self._file_cache = TimeTravelFileCache(directory, RealFileSystem(), wall_seconds)
+        self._restored_file_cache = TimeTravelFileCache(directory, RealFileSystem(), wall_seconds)
         self._restore_lock, self._restore_tasks = asyncio.Lock(), dict[str, asyncio.Task[Path]]()
 
     async def read(
@@ -468,7 +477,7 @@ class ReplicaTimeTravelReader:
             if len(self._restore_tasks) >= limits.MAX_CONCURRENT_SLOW_READS:
                 return None
             restore = self._restore_tasks[query.at] = asyncio.get_running_loop().create_task(
-                self._restore(goal)
+                self._restore_file_at_bookmark(goal)
             )
             restore.add_done_callback(partial(self._on_restore_finished, query.at))
         try:
@@ -491,7 +500,7 @@ class ReplicaTimeTravelReader:
             return None
         return None if execution.needs_writer else (execution, goal)
 
-    async def _restore(self, goal: Bookmark) -> Path:
+    async def _restore_file_at_bookmark(self, goal: Bookmark) -> Path:
         async with self._restore_lock:
             return await asyncio.to_thread(self._get_or_restore_file, goal)
 
@@ -502,6 +511,6 @@ class ReplicaTimeTravelReader:
 
     def _get_or_restore_file(self, goal: Bookmark) -> Path:
         settings = self._settings
-        return self._file_cache.get_or_restore_file(
+        return self._restored_file_cache.get_or_restore_file(
             open_archive(settings.cold, settings.system_id, self._database_id), goal
         )

@@ -19,7 +19,7 @@ from raylite.actors.stream.connection import Connection, HandlerResult
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 
 HOSTED_REPLICA_RECONNECT_BACKOFF = Backoff(0.1, 5.0)
 """The backoff between a hosted replica's attempts to connect to its primary.
@@ -39,7 +39,7 @@ class LogSubscription:
         local: ReplicaDatabase,
         visible: VisibleLogPositionTracker,
     ) -> None:
-        self.replica_log = log
+        self.replica_log_state = log
         self._replica_actor, self._database_name, self._replica_database, self._visible_position = (
             service,
             database,
@@ -50,10 +50,10 @@ class LogSubscription:
         self._primary_skips_idle_heartbeats = False
         self._primary_link = ReconnectingActorLink(
             service,
-            primary_name(database),
+            primary_actor_name(database),
             on_up=self._subscribe,
             on_down=lambda: None,
-            handler=self._handle_message,
+            handler=self._handle_replication_message,
             backoff=HOSTED_REPLICA_RECONNECT_BACKOFF if service.runs_in_host_actor else None,
         )
         if (
@@ -72,15 +72,17 @@ class LogSubscription:
 
     def _subscribe(self, connection: Connection) -> None:
         """Ask the primary to stream its log. A primary that is still starting refuses, and is dialled again."""
-        log, service = self.replica_log, self._replica_actor
-        message = m.Follow(log.database, service.name, service.region, log.reader_visible_position, log.epoch)
+        log, service = self.replica_log_state, self._replica_actor
+        message = m.ReplicaSubscribeRequest(
+            log.database_id, service.name, service.region, log.reader_visible_position, log.epoch
+        )
         connection.send_with_callback(message, lambda reply: self._on_subscribed(connection, reply))
 
     def _on_subscribed(self, connection: Connection, reply: WireMessage | Error | None) -> None:
         if isinstance(reply, Error):
             connection.close("the actor is not the primary, or is still starting")
 
-    def _handle_message(self, connection: Connection, payload: WireMessage) -> HandlerResult:
+    def _handle_replication_message(self, connection: Connection, payload: WireMessage) -> HandlerResult:
         """Handle one replication message from the primary, in order, and acknowledge it once it is applied.
 
         While the disk is full, appends are not acknowledged, so the primary resends them. A notice that the
@@ -90,15 +92,15 @@ class LogSubscription:
             raise Unreachable(self._replica_actor.name, "the replica has stopped")
         self._last_primary_message_at = boottime()
         match payload:
-            case m.Append():
-                self._primary_skips_idle_heartbeats = payload.on_demand
-                if payload.newest is not None:
-                    self._replica_database.set_catch_up_target(payload.newest)
+            case m.AppendRequest():
+                self._primary_skips_idle_heartbeats = payload.omits_periodic_heartbeats
+                if payload.uncapped_commit_position is not None:
+                    self._replica_database.set_catch_up_target(payload.uncapped_commit_position)
                 if self._replica_database.disk_full_error is not None:
                     return None
-                effects = self.replica_log.receive(payload)
-            case m.Diverged():
-                effects = self.replica_log.on_log_diverged(payload)
+                effects = self.replica_log_state.receive(payload)
+            case m.ReplicaLogDiverged():
+                effects = self.replica_log_state.on_log_diverged(payload)
             case _:
                 raise Unreachable(
                     self._replica_actor.name,
@@ -183,7 +185,9 @@ class LogSubscription:
             return
         self._replica_database.disk_full_error = error
         try:
-            self.replica_log.roll_back(await self._replica_database.discard_unpublished_entries())
+            self.replica_log_state.reset_to_visible_position(
+                await self._replica_database.discard_unpublished_entries()
+            )
         except Corrupt as corruption:
             self._crash_replica(corruption)
             return
@@ -196,12 +200,12 @@ class LogSubscription:
 
     def _crash_replica(self, error: BaseException) -> None:
         """Crash the replica, because its in-memory log has entries that the file lacks. Only a restart repairs that."""
-        self._replica_actor.environment.crash(error)
+        self._replica_actor.environment.crash_and_restart_actor(error)
 
     def _discard_file_and_restart(self, reason: str) -> None:
         """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
-        self._replica_database.invalidate_file()
-        self._replica_actor.environment.crash(
+        self._replica_database.mark_file_unusable()
+        self._replica_actor.environment.crash_and_restart_actor(
             Unreachable(
                 self._replica_actor.name,
                 reason,
@@ -215,10 +219,10 @@ class LogSubscription:
         Also report the primary to the registry if its messages stop arriving.
         """
         while True:
-            self._replica_database.write_heartbeat()
-            await asyncio.sleep(limits.LEASE_SECONDS / 4)
+            self._replica_database.write_heartbeat_for_local_readers()
+            await asyncio.sleep(limits.MIN_LEADER_LEASE_SECONDS / 4)
             if self._primary_skips_idle_heartbeats or self._last_primary_message_at is None:
                 continue
-            if boottime() - self._last_primary_message_at > 2 * limits.LEASE_SECONDS:
+            if boottime() - self._last_primary_message_at > 2 * limits.MIN_LEADER_LEASE_SECONDS:
                 self._last_primary_message_at = boottime()
-                await self._replica_actor.environment.peers.report_primary_missing(self._database_name)
+                await self._replica_actor.environment.actor_client.report_primary_missing(self._database_name)

@@ -42,30 +42,31 @@ class AppendedFrames(msgspec.Struct, frozen=True):
     uncommitted entry from WAL recovery. Otherwise it is empty.
     """
 
-    start: WalPosition
-    end: WalPosition
+    start_position: WalPosition
+    end_position: WalPosition
     deferred_first_frame_header: bytes
 
 
 class WalAppender:
     """Appends frames to a replica's `-wal` file and WAL-index. Only one thread uses it, under SQLite's write lock.
 
-    `end` is the position after all appended frames, and `published` is the position after the visible frames.
-    The frames between them are in the file and in the index. A failed `append` changes neither position.
+    `end_position` is the position after all appended frames, and `visible_end_position` is the position after the
+    visible frames. The frames between them are in the file and in the index. A failed `append` changes neither
+    position.
     """
 
     def __init__(self, wal: Path, index: WalIndex, medium: WalFileOperations) -> None:
         """Open an empty WAL that SQLite has created."""
-        self._wal_io, self._wal_index = medium, index
+        self._file_operations, self._wal_index = medium, index
         self._fd = os.open(wal, os.O_RDWR | os.O_CLOEXEC)
-        self._byte_order: ByteOrder = native_byte_order()
+        self._checksum_byte_order: ByteOrder = native_byte_order()
         self._checkpoint_sequence = 0
         self._start_empty_wal(index.read_header())
 
     @property
     def size_bytes(self) -> int:
         """The size of the WAL in bytes, up to the last appended frame."""
-        return frame_offset(self.end.frame_count + 1)
+        return frame_offset(self.end_position.frame_count + 1)
 
     def detect_wal_restart(self) -> bool:
         """Return whether SQLite has restarted the WAL. If so, continue from its empty state, with its new salts."""
@@ -83,11 +84,11 @@ class WalAppender:
                 "another SQLite connection wrote to the replica's WAL",
             )
         self._salts = header.salts if any(header.salts) else machine.current_machine.secure_random_bytes(8)
-        encoded, start = WalHeader(self._byte_order, self._checkpoint_sequence, self._salts).encode()
-        self._wal_io.write(self._fd, encoded, 0)
+        encoded, start = WalHeader(self._checksum_byte_order, self._checkpoint_sequence, self._salts).encode()
+        self._file_operations.write(self._fd, encoded, 0)
         self._checkpoint_sequence += 1
         self._published_header = header
-        self.published = self.end = WalPosition(0, start)
+        self.visible_end_position = self.end_position = WalPosition(0, start)
 
     def append(self, frames: bytearray, *, starts_entry: bool) -> AppendedFrames:
         """Append frames to the WAL, invisibly to readers, and return their range.
@@ -96,52 +97,56 @@ class WalAppender:
         first frame's header is then zeros until `write_deferred_frame_header`, so that WAL recovery ignores
         the uncommitted entry.
         """
-        start, count = self.end, len(frames) // FRAME_BYTES
+        start, count = self.end_position, len(frames) // FRAME_BYTES
         pages = [int.from_bytes(frames[at : at + 4]) for at in range(0, len(frames), FRAME_BYTES)]
-        total = fill_frame_checksums(frames, self._salts, start.checksum, self._byte_order)
+        total = fill_frame_checksums(frames, self._salts, start.checksum, self._checksum_byte_order)
         withheld_header = bytes(frames[:FRAME_HEADER_BYTES]) if starts_entry else b""
         frames[: len(withheld_header)] = bytes(len(withheld_header))
-        self._wal_io.write(self._fd, frames, frame_offset(start.frame_count + 1))
-        self._wal_index.reserve_frames(start.frame_count + count)
+        self._file_operations.write(self._fd, frames, frame_offset(start.frame_count + 1))
+        self._wal_index.reserve_space_for_frames(start.frame_count + count)
         for frame, page in enumerate(pages, start.frame_count + 1):
             self._wal_index.add_frame(frame, page)
-        self.end = WalPosition(start.frame_count + count, total)
-        return AppendedFrames(start, self.end, withheld_header)
+        self.end_position = WalPosition(start.frame_count + count, total)
+        return AppendedFrames(start, self.end_position, withheld_header)
 
     def write_deferred_frame_header(self, written: AppendedFrames) -> None:
         """Write the real header of an entry's first frame, after which WAL recovery may accept the entry."""
         if written.deferred_first_frame_header:
-            self._wal_io.write(
-                self._fd, written.deferred_first_frame_header, frame_offset(written.start.frame_count + 1)
+            self._file_operations.write(
+                self._fd,
+                written.deferred_first_frame_header,
+                frame_offset(written.start_position.frame_count + 1),
             )
 
-    def publish_frames(self, end: WalPosition, database_pages: int) -> None:
-        """Make the frames up to `end` visible to readers.
+    def publish_frames(self, end_position: WalPosition, database_pages: int) -> None:
+        """Make the frames up to `end_position` visible to readers.
 
-        `end` must be the end of a log entry, and all frame headers that `append` zeroed must have been
+        `end_position` must be the end of a log entry, and all frame headers that `append` zeroed must have been
         written.
         """
         header = WalIndexHeader(
             self._published_header.change_counter + 1,
-            end.frame_count,
+            end_position.frame_count,
             database_pages,
-            end.checksum,
+            end_position.checksum,
             self._salts,
         )
         self._wal_index.publish_header(header)
         self._published_header = header
-        self.published = end
+        self.visible_end_position = end_position
 
-    def truncate(self, end: WalPosition) -> None:
-        """Discard the WAL frames after `end`, which must not be visible to readers yet."""
-        assert end.frame_count >= self.published.frame_count, "readers may use what is published"
-        self._wal_index.truncate(end.frame_count)
-        self.end = end
+    def truncate(self, end_position: WalPosition) -> None:
+        """Discard the WAL frames after `end_position`, which must not be visible to readers yet."""
+        assert end_position.frame_count >= self.visible_end_position.frame_count, (
+            "readers may use what is published"
+        )
+        self._wal_index.truncate(end_position.frame_count)
+        self.end_position = end_position
 
-    def read(self, written: AppendedFrames) -> bytearray:
+    def read_back_frames(self, written: AppendedFrames) -> bytearray:
         """Read back appended WAL frames. They differ from the caller's original frames only in salts and checksums."""
-        size = (written.end.frame_count - written.start.frame_count) * FRAME_BYTES
-        frames = bytearray(os.pread(self._fd, size, frame_offset(written.start.frame_count + 1)))
+        size = (written.end_position.frame_count - written.start_position.frame_count) * FRAME_BYTES
+        frames = bytearray(os.pread(self._fd, size, frame_offset(written.start_position.frame_count + 1)))
         frames[: len(written.deferred_first_frame_header)] = written.deferred_first_frame_header
         return frames
 

@@ -51,21 +51,21 @@ class WalIndexHeader(msgspec.Struct, frozen=True):
         change_counter: A counter that increases with each published header.
         committed_frame_count: The number of committed frames.
         database_page_count: The size of the database after those frames.
-        checksum: The running checksum of the last committed frame.
+        last_frame_checksum: The running checksum of the last committed frame.
         salts: The WAL's two salts, 8 bytes in all.
     """
 
     change_counter: int
     committed_frame_count: int
     database_page_count: int
-    checksum: Checksum
+    last_frame_checksum: Checksum
     salts: bytes
 
     def encode(self) -> bytes:
         """Encode the header as 48 bytes. The WAL-index stores two copies of them."""
         head = _HEADER_STRUCT.pack(
             _WAL_INDEX_FORMAT_VERSION, 0, self.change_counter & 0xFFFFFFFF, True, sys.byteorder == "big", PAGE_SIZE,
-            self.committed_frame_count, self.database_page_count, *self.checksum, self.salts,
+            self.committed_frame_count, self.database_page_count, *self.last_frame_checksum, self.salts,
         )  # fmt: skip
         return head + _CHECKSUM_STRUCT.pack(*checksum(head, (0, 0), native_byte_order()))
 
@@ -101,7 +101,7 @@ class WalIndexBlock(msgspec.Struct, frozen=True):
     """
 
     frames_in_earlier_blocks: int
-    memory: memoryview
+    mapped_memory_view: memoryview
     page_numbers: memoryview
     hash_slots: memoryview
 
@@ -115,7 +115,7 @@ class WalIndexBlock(msgspec.Struct, frozen=True):
 
     def release_views(self) -> None:
         """Release the memory views, so that the file can be unmapped."""
-        for view in (self.page_numbers, self.hash_slots, self.memory):
+        for view in (self.page_numbers, self.hash_slots, self.mapped_memory_view):
             view.release()
 
 
@@ -129,12 +129,12 @@ class WalIndex:
 
     def __init__(self, path: Path, medium: WalFileOperations) -> None:
         """Map a `-shm` file that SQLite has created."""
-        self._wal_io = medium
+        self._file_operations = medium
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self._mmaps: list[mmap.mmap] = []
         self._mmap_views: list[memoryview] = []
         self._blocks: list[WalIndexBlock] = []
-        self._grow()
+        self._grow_and_map_shm_file()
 
     def read_header(self) -> WalIndexHeader:
         """Return the WAL-index header.
@@ -152,17 +152,17 @@ class WalIndex:
     def publish_header(self, header: WalIndexHeader) -> None:
         """Store a new header, so that every later read snapshot includes the frames that it counts."""
         encoded = header.encode()
-        self._wal_io.copy_to_mapped_memory(self._mmap_views[0], _BYTES_PER_HEADER_COPY, encoded)
-        self._wal_io.memory_barrier()
-        self._wal_io.copy_to_mapped_memory(self._mmap_views[0], 0, encoded)
+        self._file_operations.copy_to_mapped_memory(self._mmap_views[0], _BYTES_PER_HEADER_COPY, encoded)
+        self._file_operations.memory_barrier()
+        self._file_operations.copy_to_mapped_memory(self._mmap_views[0], 0, encoded)
 
-    def reserve_frames(self, frames: int) -> None:
+    def reserve_space_for_frames(self, frames: int) -> None:
         """Grow the `-shm` file to index this many WAL frames, so that `add_frame` cannot run out of space.
 
         Raises `StorageFull` if the disk is full.
         """
         while _block_number_of_frame(frames) >= len(self._blocks):
-            self._grow()
+            self._grow_and_map_shm_file()
 
     def add_frame(self, frame: int, page: int) -> None:
         """Record in the index that the next WAL frame holds page number `page`.
@@ -172,7 +172,9 @@ class WalIndex:
         block = self._blocks[_block_number_of_frame(frame)]
         index_in_block = frame - block.frames_in_earlier_blocks
         if index_in_block == 1:
-            self._wal_io.copy_to_mapped_memory(block.memory, 0, bytes(len(block.memory)))
+            self._file_operations.copy_to_mapped_memory(
+                block.mapped_memory_view, 0, bytes(len(block.mapped_memory_view))
+            )
         slots, slot = block.hash_slots, (page * 383) & (HASH_SLOTS_PER_BLOCK - 1)
         for _ in range(index_in_block):
             if not slots[slot]:
@@ -182,8 +184,8 @@ class WalIndex:
             raise Corrupt(
                 "a replica's SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames"
             )
-        self._wal_io.store_shm_integer_atomically(block.page_numbers, index_in_block - 1, page)
-        self._wal_io.store_shm_integer_atomically(slots, slot, index_in_block)
+        self._file_operations.store_shm_integer_atomically(block.page_numbers, index_in_block - 1, page)
+        self._file_operations.store_shm_integer_atomically(slots, slot, index_in_block)
 
     def truncate(self, frames: int) -> None:
         """Keep only the first `frames` WAL frames in the index, like SQLite's `walCleanupHash`.
@@ -199,9 +201,9 @@ class WalIndex:
         kept = frames - block.frames_in_earlier_blocks
         slots = np.frombuffer(block.hash_slots, np.uint16)
         for slot in np.flatnonzero(slots > kept).tolist():
-            self._wal_io.store_shm_integer_atomically(block.hash_slots, slot, 0)
+            self._file_operations.store_shm_integer_atomically(block.hash_slots, slot, 0)
         beyond = np.frombuffer(block.page_numbers, np.uint32)[kept:]
-        self._wal_io.copy_to_mapped_memory(block.memory, 4 * kept, bytes(beyond.nbytes))
+        self._file_operations.copy_to_mapped_memory(block.mapped_memory_view, 4 * kept, bytes(beyond.nbytes))
 
     def close(self) -> None:
         """Unmap and close the file. No connection in this process may still have the database open."""
@@ -215,7 +217,7 @@ class WalIndex:
         if fd >= 0:
             os.close(fd)
 
-    def _grow(self) -> None:
+    def _grow_and_map_shm_file(self) -> None:
         offset, size = len(self._blocks) * BLOCK_BYTES, _BLOCKS_PER_MMAP * BLOCK_BYTES
         try:
             # storing to a mapped page without a disk block raises SIGBUS

@@ -11,14 +11,14 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 
-from raylite.actors.ports.actors import CommonActorMethods, HostMethods
+from raylite.actors.ports.actors import CommonActorMethods, HostActorMethods
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.catalogue import ActorPlacement, RouteEntry
 from raylite.policies.errors import Error
-from raylite.policies.freshness import ActorHealth, CommitHistory
-from raylite.policies.hosting import GuestBookmarks
+from raylite.policies.freshness import ActorHealth, CommitTimeSamples
+from raylite.policies.hosting import HostedActorBookmarkChanges
 from raylite.policies.routes import actor_health_until_first_report, replicas_and_primary
 
 NEW_REPLICA_POLL_SECONDS: Final = 0.1
@@ -31,11 +31,11 @@ The replica gets no reads until it has been polled.
 @dataclass(slots=True)
 class _WatchedDatabase:
     route: RouteEntry
-    commit_history: CommitHistory
+    primary_commit_history: CommitTimeSamples
 
 
 @dataclass(slots=True)
-class _WatchedHost:
+class _WatchedHostActor:
     """The health monitor's state for one host actor, which runs many primaries and replicas.
 
     Attributes:
@@ -62,12 +62,12 @@ class HealthMonitor:
     Args:
         peers: Calls the actors.
         notify: Called with the names of the databases whose health has changed.
-        notify_hosts: Called when `silent_hosts` has changed.
+        notify_hosts: Called when `unresponsive_host_actors` has changed.
 
     Attributes:
         health_by_actor: The health of each primary and replica. A missing one has its
             `actor_health_until_first_report`.
-        silent_hosts: The host actors that did not respond to their last poll.
+        unresponsive_host_actors: The host actors that did not respond to their last poll.
     """
 
     def __init__(
@@ -82,12 +82,12 @@ class HealthMonitor:
             notify_hosts,
         )
         self._watched_databases: dict[str, _WatchedDatabase] = {}
-        self._databases_with_dedicated_actors: dict[str, _WatchedDatabase] = {}
-        self._watched_host_actors: dict[str, _WatchedHost] = {}
+        self._databases_with_own_ray_actors: dict[str, _WatchedDatabase] = {}
+        self._watched_host_actors: dict[str, _WatchedHostActor] = {}
         self._hosts_to_start_polling: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
         self._missed_poll_count_by_actor: dict[str, int] = {}
         self.health_by_actor: dict[str, ActorHealth] = {}
-        self.silent_hosts: frozenset[str] = frozenset()
+        self.unresponsive_host_actors: frozenset[str] = frozenset()
 
     def watch_actors_in_route(self, route: RouteEntry) -> None:
         """Start to monitor a database's primary and replicas, at the locations that `route` gives.
@@ -100,28 +100,31 @@ class HealthMonitor:
         kept = replicas_and_primary(before.route) if before else ()
         self.forget_database(route.name, keep=[copy for copy in replicas_and_primary(route) if copy in kept])
         database = self._watched_databases[route.name] = _WatchedDatabase(
-            route, before.commit_history if before else CommitHistory()
+            route, before.primary_commit_history if before else CommitTimeSamples()
         )
         for copy in replicas_and_primary(route):
-            if not copy.host:
-                self._databases_with_dedicated_actors[route.name] = database
+            if not copy.host_actor:
+                self._databases_with_own_ray_actors[route.name] = database
                 continue
-            if copy.host not in self._watched_host_actors:
-                self._watched_host_actors[copy.host] = _WatchedHost()
-                self._hosts_to_start_polling.put_nowait(copy.host)
-            host = self._watched_host_actors[copy.host]
-            host.databases_by_actor[copy.actor], host.actors_due_for_health_check[copy.actor] = database, None
+            if copy.host_actor not in self._watched_host_actors:
+                self._watched_host_actors[copy.host_actor] = _WatchedHostActor()
+                self._hosts_to_start_polling.put_nowait(copy.host_actor)
+            host_actor = self._watched_host_actors[copy.host_actor]
+            host_actor.databases_by_actor[copy.actor], host_actor.actors_due_for_health_check[copy.actor] = (
+                database,
+                None,
+            )
             if copy != route.primary and copy not in kept:
-                host.replica_added_event.set()
+                host_actor.replica_added_event.set()
 
     def forget_database(self, name: str, keep: Collection[ActorPlacement] = ()) -> None:
         """Stop watching a database. Discard the health of its actors, except for those in `keep`."""
         database = self._watched_databases.pop(name, None)
-        self._databases_with_dedicated_actors.pop(name, None)
+        self._databases_with_own_ray_actors.pop(name, None)
         for copy in replicas_and_primary(database.route) if database else ():
-            if copy.host:
-                self._watched_host_actors[copy.host].databases_by_actor.pop(copy.actor, None)
-                self._watched_host_actors[copy.host].actors_due_for_health_check.pop(copy.actor, None)
+            if copy.host_actor:
+                self._watched_host_actors[copy.host_actor].databases_by_actor.pop(copy.actor, None)
+                self._watched_host_actors[copy.host_actor].actors_due_for_health_check.pop(copy.actor, None)
             if copy not in keep:
                 self.health_by_actor.pop(copy.actor, None)
                 self._missed_poll_count_by_actor.pop(copy.actor, None)
@@ -132,23 +135,25 @@ class HealthMonitor:
         Each host actor is polled by a separate task, so that an unresponsive one delays no other.
         """
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch_dedicated_databases())
+            group.create_task(self._watch_single_database_actors())
             while True:
-                group.create_task(self._watch_host(await self._hosts_to_start_polling.get()))
+                group.create_task(
+                    self._poll_host_actor_periodically(await self._hosts_to_start_polling.get())
+                )
 
     # Hosts
 
-    async def _watch_host(self, name: str) -> None:
+    async def _poll_host_actor_periodically(self, name: str) -> None:
         host, pause = self._watched_host_actors[name], limits.HEALTH_POLL_SECONDS
         proxy = make_actor_proxy(
-            HostMethods, self._peer_actor_client.call, name, limits.ACTOR_STATUS_TIMEOUT_SECONDS
+            HostActorMethods, self._peer_actor_client.call, name, limits.ACTOR_STATUS_TIMEOUT_SECONDS
         )
         while host.databases_by_actor:
             if host.replica_added_event.is_set():
                 await asyncio.sleep(pause := NEW_REPLICA_POLL_SECONDS)
                 host.replica_added_event.clear()
             try:
-                report = await proxy.changed_bookmarks(
+                report = await proxy.poll_changed_log_positions(
                     host.last_reporting_host_process, host.last_report_version
                 )
             except Error:
@@ -164,25 +169,25 @@ class HealthMonitor:
         self._set_host_silent(name, silent=False)
 
     def _set_host_silent(self, host: str, *, silent: bool) -> None:
-        if silent != (host in self.silent_hosts):
-            self.silent_hosts ^= {host}
+        if silent != (host in self.unresponsive_host_actors):
+            self.unresponsive_host_actors ^= {host}
             self._on_silent_hosts_changed()
 
-    def _apply_host_report(self, host: _WatchedHost, report: GuestBookmarks) -> None:
-        if (report.source_process, report.version) != (
+    def _apply_host_report(self, host: _WatchedHostActor, report: HostedActorBookmarkChanges) -> None:
+        if (report.sender_process_id, report.version) != (
             host.last_reporting_host_process,
             host.last_report_version + 1,
         ):  # it lists every guest
             host.bookmarks_by_actor.clear()
             host.actors_due_for_health_check = dict.fromkeys(host.databases_by_actor)
-        host.last_reporting_host_process, host.last_report_version = report.source_process, report.version
-        for actor, bookmark in report.bookmarks.items():
+        host.last_reporting_host_process, host.last_report_version = report.sender_process_id, report.version
+        for actor, bookmark in report.changed_bookmarks_by_actor.items():
             if bookmark:
                 host.bookmarks_by_actor[actor] = bookmark
             else:
                 host.bookmarks_by_actor.pop(actor, None)
         due, host.actors_due_for_health_check = (
-            host.actors_due_for_health_check | dict.fromkeys(report.bookmarks),
+            host.actors_due_for_health_check | dict.fromkeys(report.changed_bookmarks_by_actor),
             {},
         )
         now = asyncio.get_running_loop().time()
@@ -193,14 +198,14 @@ class HealthMonitor:
             bookmark = host.bookmarks_by_actor.get(actor, "")
             if actor == database.route.primary.actor:
                 self._record_primary_bookmark(database, bookmark, now)
-                self._record_health(database, actor, ActorHealth(bool(bookmark), 0.0))
+                self._record_actor_health(database, actor, ActorHealth(bool(bookmark), 0.0))
             elif not bookmark:
-                self._record_health(database, actor, ActorHealth(alive=False))
+                self._record_actor_health(database, actor, ActorHealth(alive=False))
             else:
-                self._record_health(
-                    database, actor, ActorHealth(True, database.commit_history.lag_ms(bookmark, now))
+                self._record_actor_health(
+                    database, actor, ActorHealth(True, database.primary_commit_history.lag_ms(bookmark, now))
                 )
-                if database.commit_history.has_commit_after(bookmark):
+                if database.primary_commit_history.has_commit_after(bookmark):
                     host.actors_due_for_health_check[actor] = None
 
     def _record_primary_bookmark(self, database: _WatchedDatabase, bookmark: str, now: float) -> None:
@@ -209,12 +214,14 @@ class HealthMonitor:
         A host actor reports only changed bookmarks, so a stalled replica would otherwise go unnoticed.
         """
         if bookmark:
-            database.commit_history.record_commit(bookmark, now)
+            database.primary_commit_history.record_commit(bookmark, now)
             for replica in database.route.replicas:
-                if replica.host:
-                    self._watched_host_actors[replica.host].actors_due_for_health_check[replica.actor] = None
+                if replica.host_actor:
+                    self._watched_host_actors[replica.host_actor].actors_due_for_health_check[
+                        replica.actor
+                    ] = None
 
-    def _record_health(self, database: _WatchedDatabase, actor: str, health: ActorHealth) -> None:
+    def _record_actor_health(self, database: _WatchedDatabase, actor: str, health: ActorHealth) -> None:
         route = database.route
         copy = next(one for one in replicas_and_primary(route) if one.actor == actor)
         if health != self.health_by_actor.get(actor, actor_health_until_first_report(route, copy)):
@@ -223,38 +230,42 @@ class HealthMonitor:
 
     # Dedicated actors
 
-    async def _watch_dedicated_databases(self) -> None:
+    async def _watch_single_database_actors(self) -> None:
         while True:
             await asyncio.gather(
-                self._poll_all_dedicated_databases(), asyncio.sleep(limits.HEALTH_POLL_SECONDS)
+                self._poll_all_single_database_actors(), asyncio.sleep(limits.HEALTH_POLL_SECONDS)
             )
 
-    async def _poll_all_dedicated_databases(self) -> None:
+    async def _poll_all_single_database_actors(self) -> None:
         slots = asyncio.Semaphore(limits.CONCURRENT_HEALTH_POLLS)
         async with asyncio.TaskGroup() as group:
-            for name in [*self._databases_with_dedicated_actors]:
+            for name in [*self._databases_with_own_ray_actors]:
                 await slots.acquire()
-                group.create_task(self._poll_dedicated_database(name)).add_done_callback(
+                group.create_task(self._poll_own_ray_actors_of_database(name)).add_done_callback(
                     lambda _: slots.release()
                 )
-                database = self._databases_with_dedicated_actors.get(name)
+                database = self._databases_with_own_ray_actors.get(name)
                 copies = len(replicas_and_primary(database.route)) if database else 0
                 await asyncio.sleep(limits.HEALTH_POLL_PAUSE_PER_ACTOR_SECONDS * copies)
 
-    async def _poll_dedicated_database(self, name: str) -> None:
+    async def _poll_own_ray_actors_of_database(self, name: str) -> None:
         """Poll the health of a database's primary and replicas, except those that run in a shared host actor.
 
         The primary is polled first, so that an up-to-date replica shows no lag.
         """
-        if name not in self._databases_with_dedicated_actors:
+        if name not in self._databases_with_own_ray_actors:
             return
-        route, loop = self._databases_with_dedicated_actors[name].route, asyncio.get_running_loop()
-        if not route.primary.host:
+        route, loop = self._databases_with_own_ray_actors[name].route, asyncio.get_running_loop()
+        if not route.primary.host_actor:
             bookmark = await self._fetch_actor_bookmark(route.primary.actor)
             if (database := self._find_database_if_route_current(route, route.primary)) is not None:
                 self._record_primary_bookmark(database, bookmark or "", loop.time())
-                self._record_health(database, route.primary.actor, ActorHealth(bookmark is not None, 0.0))
-        await asyncio.gather(*(self._poll_replica(route, one) for one in route.replicas if not one.host))
+                self._record_actor_health(
+                    database, route.primary.actor, ActorHealth(bookmark is not None, 0.0)
+                )
+        await asyncio.gather(
+            *(self._poll_replica(route, one) for one in route.replicas if not one.host_actor)
+        )
 
     async def _poll_replica(self, route: RouteEntry, replica: ActorPlacement) -> None:
         actor, bookmark = replica.actor, await self._fetch_actor_bookmark(replica.actor)
@@ -262,10 +273,10 @@ class HealthMonitor:
             return
         silences = self._missed_poll_count_by_actor.pop(actor, 0) + 1
         if bookmark is not None:
-            lag_ms = database.commit_history.lag_ms(bookmark, asyncio.get_running_loop().time())
-            self._record_health(database, actor, ActorHealth(True, lag_ms))
+            lag_ms = database.primary_commit_history.lag_ms(bookmark, asyncio.get_running_loop().time())
+            self._record_actor_health(database, actor, ActorHealth(True, lag_ms))
             return
-        self._record_health(database, actor, ActorHealth(alive=False))
+        self._record_actor_health(database, actor, ActorHealth(alive=False))
         if silences < limits.MAX_MISSED_HEALTH_POLLS:
             self._missed_poll_count_by_actor[actor] = silences
         else:  # followers and clients report a silent primary, but only this watch notices a silent replica

@@ -9,7 +9,7 @@ import asyncio
 import os
 from collections.abc import Sequence
 
-from raylite.actors.ports.cluster import RoutingEnvironment
+from raylite.actors.ports.cluster import RoutingActorEnvironment
 from raylite.actors.routing.health import HealthMonitor
 from raylite.actors.routing.subscriptions import ClientRouteSubscriptions
 from raylite.actors.stream.handshake import Endpoint
@@ -23,17 +23,19 @@ class Routing:
     The registry publishes these routes again after a restart of this actor.
     """
 
-    def __init__(self, environment: RoutingEnvironment) -> None:
-        self._environment = environment
-        self._routes: dict[str, RouteEntry] = {}
-        self._routing_table_version, self._pickled_policy = 0, b""
-        self._subscriptions = ClientRouteSubscriptions()
+    def __init__(self, environment: RoutingActorEnvironment) -> None:
+        self._actor_environment = environment
+        self._routes_by_database: dict[str, RouteEntry] = {}
+        self._routing_table_version, self._pickled_routing_policy = 0, b""
+        self._client_route_subscriptions = ClientRouteSubscriptions()
         self._health_monitor = HealthMonitor(
-            environment.peers, self._subscriptions.notify_route_changes, self._subscriptions.notify_all
+            environment.actor_client,
+            self._client_route_subscriptions.notify_route_changes,
+            self._client_route_subscriptions.notify_all_subscribers,
         )
         loop = asyncio.get_running_loop()
         self._policy_load_task, self._health_monitor_task = (
-            loop.create_task(self._load_policy()),
+            loop.create_task(self._load_routing_policy()),
             loop.create_task(self._health_monitor.run()),
         )
         for task in (self._policy_load_task, self._health_monitor_task):
@@ -53,49 +55,51 @@ class Routing:
         ):
             return
         if not self._routing_table_version:
-            self._subscriptions.notify_all(routes=True)
+            self._client_route_subscriptions.notify_all_subscribers(routes=True)
         self._routing_table_version = table.version
         gone = (
             table.removed_databases
             if table.base_version
-            else [name for name in self._routes if name not in table.routes]
+            else [name for name in self._routes_by_database if name not in table.routes]
         )
-        changed = [name for name, route in table.routes.items() if self._routes.get(name) != route]
+        changed = [
+            name for name, route in table.routes.items() if self._routes_by_database.get(name) != route
+        ]
         for name in changed:
-            self._routes[name] = table.routes[name]
+            self._routes_by_database[name] = table.routes[name]
             self._health_monitor.watch_actors_in_route(table.routes[name])
-        removed = [name for name in gone if self._routes.pop(name, None) is not None]
+        removed = [name for name in gone if self._routes_by_database.pop(name, None) is not None]
         for name in removed:
             self._health_monitor.forget_database(name)
-        self._subscriptions.notify_route_changes((*changed, *removed))
+        self._client_route_subscriptions.notify_route_changes((*changed, *removed))
 
-    async def published(self) -> int:
+    async def routing_table_version(self) -> int:
         """Return the version of the last routing table received from the registry, or 0 if none has arrived."""
         return self._routing_table_version
 
     async def set_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy and send it to every client. b"" selects the default."""
         await asyncio.shield(self._policy_load_task)
-        await self._environment.store_routing_policy(policy)
-        self._pickled_policy = policy
-        self._subscriptions.notify_all(policy=True)
+        await self._actor_environment.store_routing_policy(policy)
+        self._pickled_routing_policy = policy
+        self._client_route_subscriptions.notify_all_subscribers(policy=True)
 
     async def replace_registry(self, node: str) -> None:
         """Move the registry actor off a draining node.
 
         The registry cannot move itself, because it must end before its replacement can take its actor name.
         """
-        await self._environment.replace_registry(node)
+        await self._actor_environment.replace_registry(node)
 
     async def pid(self) -> int:
         """Return the id of the actor's process."""
         return os.getpid()
 
-    async def endpoint_of(self, actor: str) -> Endpoint:
+    async def look_up_actor_endpoint(self, actor: str) -> Endpoint:
         """Return where an actor listens, for a process that cannot look the actor up because Ray's head is down."""
-        return await self._environment.peers.ask_actor_for_endpoint(actor)
+        return await self._actor_environment.actor_client.ask_actor_for_endpoint(actor)
 
-    async def subscribe(
+    async def update_route_subscription(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
     ) -> None:
         """Change the set of databases whose route changes a client receives.
@@ -103,7 +107,7 @@ class Routing:
         `sequence` numbers the client's requests, so that an out-of-order one is ignored. The next `watch`
         returns the routes of the added databases.
         """
-        self._subscriptions.update_subscription(subscription, sequence, add, remove)
+        self._client_route_subscriptions.update_subscription(subscription, sequence, add, remove)
 
     async def watch(self, subscription: str = "", version: int = 0) -> RouteChanges:
         """Wait up to `ROUTE_LONG_POLL_SECONDS` for changes to a client's subscribed routes, and return them.
@@ -112,11 +116,15 @@ class Routing:
         unknown, respond at once with the id of a new, empty subscription.
         """
         await asyncio.shield(self._policy_load_task)
-        subscriber = self._subscriptions.renew_or_create_subscription(subscription)
+        subscriber = self._client_route_subscriptions.renew_or_create_subscription(subscription)
         await subscriber.wait_for_change(version)
         names = subscriber.take_changed_databases(version)
         # Before the first table, a missing route says nothing about the database.
-        routes = {name: self._routes.get(name) for name in names} if self._routing_table_version else {}
+        routes = (
+            {name: self._routes_by_database.get(name) for name in names}
+            if self._routing_table_version
+            else {}
+        )
         actors = (copy.actor for route in routes.values() if route for copy in replicas_and_primary(route))
         health = {
             actor: self._health_monitor.health_by_actor[actor]
@@ -124,7 +132,7 @@ class Routing:
             if actor in self._health_monitor.health_by_actor
         }
         policy, subscriber.needs_routing_policy = (
-            self._pickled_policy if subscriber.needs_routing_policy else None,
+            self._pickled_routing_policy if subscriber.needs_routing_policy else None,
             False,
         )
         return RouteChanges(
@@ -133,7 +141,7 @@ class Routing:
             policy,
             routes,
             health,
-            self._health_monitor.silent_hosts,
+            self._health_monitor.unresponsive_host_actors,
         )
 
     async def stop(self) -> None:
@@ -142,9 +150,9 @@ class Routing:
         self._policy_load_task.cancel()
         await asyncio.gather(self._health_monitor_task, self._policy_load_task, return_exceptions=True)
 
-    async def _load_policy(self) -> None:
-        self._pickled_policy = await self._environment.load_routing_policy()
+    async def _load_routing_policy(self) -> None:
+        self._pickled_routing_policy = await self._actor_environment.load_routing_policy()
 
     def _crash_on_error(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._environment.crash(error)
+            self._actor_environment.crash_and_restart_actor(error)

@@ -24,7 +24,7 @@ from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.files import is_disk_full
 from raylite.policies import limits
 from raylite.policies.config import Config
-from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor
+from raylite.policies.cursor import CloseCursorRequest, CursorBatch, CursorRequest, FetchCursorBatchRequest
 from raylite.policies.errors import Corrupt, CursorLost, Error, LimitExceeded, StorageFull
 from raylite.policies.query import Mode, Query, Rows, StatementMeta, error_to_failure
 
@@ -32,7 +32,7 @@ _CURSOR_ID_BYTES: Final = 16
 _CURSOR_LOST_REASON: Final = "the cursor expired, or the database restarted or moved"
 
 
-class CursorStatistics(Protocol):
+class CursorStatisticsRecorder(Protocol):
     """Counts the rows and time that a cursor's statement takes after the client has received the first batch."""
 
     def record_rows_after_first_batch(
@@ -48,7 +48,7 @@ class CursorManager:
         database: The database's name.
         folder: Where the batches are stored. The actor empties it when it restarts.
         config: The system's settings.
-        statistics: Counts the later batches.
+        statistics_recorder: Counts the later batches.
         on_database_corrupt: Called if a statement finds the database file corrupt after its first response.
     """
 
@@ -57,16 +57,16 @@ class CursorManager:
         database: str,
         folder: Path,
         config: Config,
-        statistics: CursorStatistics,
+        statistics_recorder: CursorStatisticsRecorder,
         on_database_corrupt: Callable[[Corrupt], None],
     ) -> None:
         self.database_name, self.batch_file_folder, self.config = database, folder, config
-        self.statistics, self.on_database_corrupt = statistics, on_database_corrupt
+        self.statistics_recorder, self.on_database_corrupt = statistics_recorder, on_database_corrupt
         self.loop = asyncio.get_running_loop()
         self._cursors_by_id: dict[str, Cursor] = {}  # threads add to it, so read it through a copy
         self._is_stopped = False
 
-    def prepare(self, query: Query) -> Cursor | None:
+    def create_cursor_if_batched(self, query: Query) -> Cursor | None:
         """Return an unopened cursor if the query asks for its rows in batches, or else None.
 
         The cursor opens later, and only if the result does not fit into the first batch.
@@ -91,14 +91,14 @@ class CursorManager:
     def handle_request(self, request: CursorRequest) -> Coroutine[object, object, CursorBatch | None] | None:
         """Handle a client's request to fetch from, renew or close a cursor. Raises `CursorLost` if it is not open."""
         cursor = self._cursors_by_id.get(request.cursor_id)
-        if isinstance(request, CloseCursor):
+        if isinstance(request, CloseCursorRequest):
             if cursor is not None:
                 cursor.close()
             return None
         if cursor is None or cursor.is_closed:
             raise CursorLost(self.database_name, _CURSOR_LOST_REASON)
         cursor.restart_expiry_timer()
-        return cursor.fetch(request.batch_number) if isinstance(request, FetchCursor) else None
+        return cursor.fetch(request.batch_number) if isinstance(request, FetchCursorBatchRequest) else None
 
     def stop(self) -> None:
         """Close all cursors, and open no more."""
@@ -111,7 +111,7 @@ class CursorManager:
         self.stop()
         await wait_until(lambda: not self._cursors_by_id)
 
-    def add(self, cursor: Cursor) -> None:
+    def register_open_cursor(self, cursor: Cursor) -> None:
         """Register a cursor as open. Raises `LimitExceeded` if too many are open, or `CursorLost` after `stop`.
 
         The thread that runs the statement calls this. Call `remove` later, even if this method raised.
@@ -137,7 +137,7 @@ class CursorManager:
         They may use at most half of the free space, which leaves room for other databases and for followers'
         logs. The thread that runs the statement calls this.
         """
-        unread = size_bytes + sum(one.unread_bytes for one in [*self._cursors_by_id.values()])
+        unread = size_bytes + sum(one.unfetched_batch_bytes for one in [*self._cursors_by_id.values()])
         if unread > limits.CURSOR_BYTES:
             what = f"the unread rows in the cursors of database {self.database_name!r}"
             advice = "Close the cursors that are not needed, or select fewer rows in each query."
@@ -182,12 +182,12 @@ class Cursor:
         self._cursor_manager, self.query = cursors, query
 
     @property
-    def has_started(self) -> bool:
+    def has_opened_cursor(self) -> bool:
         """Whether the cursor has opened. If so, rows may have been sent, and the statement must not be retried."""
         return bool(self.id)
 
     @property
-    def unread_bytes(self) -> int:
+    def unfetched_batch_bytes(self) -> int:
         """The size of the spooled batches that are still kept for the client."""
         return self._stored_bytes - self._released_bytes
 
@@ -227,7 +227,7 @@ class Cursor:
         except OSError as error:
             raise self._translate_disk_error(error, self._cursor_manager.batch_file_folder) from error
 
-    def start(self, first: Rows) -> float | None:
+    def open_with_first_batch(self, first: Rows) -> float | None:
         """Open the cursor, and pass the first batch of rows to `send_first_batch` if that is set.
 
         Return the statement's new timeout in seconds if the batch was sent, or else None. Once it is sent,
@@ -236,7 +236,7 @@ class Cursor:
         self._batch_sizes: list[int] = []
         self._changed = asyncio.Event()
         self.id, self.opened_at = token_hex(_CURSOR_ID_BYTES), boottime()
-        self._cursor_manager.add(self)
+        self._cursor_manager.register_open_cursor(self)
         if self.send_first_batch is None:
             return None
         self.send_first_batch(ExecutionResult([first], False, cursor_id=self.id))
@@ -244,10 +244,10 @@ class Cursor:
         self._call_on_event_loop(self.restart_expiry_timer)
         return self._cursor_manager.config.max_query_seconds
 
-    def add(self, rows: list[Row], *, is_last: bool) -> None:
+    def store_next_batch(self, rows: list[Row], *, is_last: bool) -> None:
         """Write the next batch of rows to its file."""
         self.raise_if_closed()
-        data, path = msgspec.msgpack.encode(rows), self._batch_path(self._stored)
+        data, path = msgspec.msgpack.encode(rows), self._batch_file_path(self._stored)
         self.check_free_space(len(data))
         self._stored += 1
         try:
@@ -305,7 +305,7 @@ class Cursor:
         try:
             return CursorBatch(await threads.run_in_thread(self._read_batch_file, batch, released), is_last)
         except OSError as error:
-            failed = self._error or self._translate_disk_error(error, self._batch_path(batch))
+            failed = self._error or self._translate_disk_error(error, self._batch_file_path(batch))
             return CursorBatch(b"", False, error_to_failure(failed))
         finally:
             self._active_fetches -= 1
@@ -319,7 +319,7 @@ class Cursor:
         self._changed.set()
         if self._has_statement_ended:
             self._batch_removal_task = self._cursor_manager.loop.create_task(
-                self._remove_batches(self._batch_removal_task, forget=True)
+                self._delete_batches_after_fetches(self._batch_removal_task, forget=True)
             )
 
     def _make_batch_fetchable(self, size_bytes: int) -> None:
@@ -330,7 +330,7 @@ class Cursor:
         cursors = self._cursor_manager
         if execution is not None and execution.results and execution.error is None:
             self._make_batch_fetchable(self._last_batch_bytes)
-            self._record_statistics(execution.results[0])
+            self._record_query_statistics(execution.results[0])
         else:
             self._error = (execution and execution.error) or CursorLost(
                 cursors.database_name, _CURSOR_LOST_REASON
@@ -344,22 +344,24 @@ class Cursor:
             self.restart_expiry_timer()
         if self.is_closed or self._error is not None:
             self._batch_removal_task = cursors.loop.create_task(
-                self._remove_batches(None, forget=self.is_closed)
+                self._delete_batches_after_fetches(None, forget=self.is_closed)
             )
         if isinstance(self._error, Corrupt) and self._first_response_meta is not None:
             cursors.on_database_corrupt(self._error)
 
-    def _record_statistics(self, first: Rows) -> None:
+    def _record_query_statistics(self, first: Rows) -> None:
         final, reported = first.meta, self._first_response_meta or first.meta
         rows_read = max(final.rows_read, len(first.rows) + self._spooled_row_count) if final.rows_read else 0
-        self._cursor_manager.statistics.record_rows_after_first_batch(
+        self._cursor_manager.statistics_recorder.record_rows_after_first_batch(
             self.query.statements[0].sql,
             self._spooled_row_count,
             rows_read - (reported.rows_read or 0),
             final.duration_ms - reported.duration_ms,
         )
 
-    async def _remove_batches(self, earlier: asyncio.Task[None] | None, *, forget: bool) -> None:
+    async def _delete_batches_after_fetches(
+        self, earlier: asyncio.Task[None] | None, *, forget: bool
+    ) -> None:
         """Delete the cursor's batch files, once running fetches and the deletion task `earlier` have ended.
 
         With `forget`, also unregister the cursor. One whose statement failed is kept, to report the error.
@@ -375,17 +377,17 @@ class Cursor:
 
     # Files
 
-    def _batch_path(self, batch: int) -> Path:
+    def _batch_file_path(self, batch: int) -> Path:
         return self._cursor_manager.batch_file_folder / f"cursor-{self.id}-{batch}"
 
     def _read_batch_file(self, batch: int, released: Iterable[int]) -> bytes:
         self._delete_batch_files(released)
-        return self._batch_path(batch).read_bytes()
+        return self._batch_file_path(batch).read_bytes()
 
     def _delete_batch_files(self, batches: Iterable[int]) -> None:
         for batch in batches:
             with contextlib.suppress(OSError):  # the actor's next run deletes what a failing disk keeps
-                self._batch_path(batch).unlink()
+                self._batch_file_path(batch).unlink()
 
     def _translate_disk_error(self, error: OSError, path: Path) -> Error:
         if is_disk_full(error):

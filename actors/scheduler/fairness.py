@@ -64,7 +64,7 @@ class FairSemaphore:
     def __init__(self, limit: int, further_limit: int) -> None:
         self._total_slot_count, self._used_slot_limit_for_extra_grants = limit, further_limit
         self._slot_counts_by_holder: dict[SlotAvailableCallback, int] = {}
-        self._used_slots = 0
+        self._used_slot_count = 0
         self._waiter_callbacks: dict[SlotAvailableCallback, None] = {}
         self._waiters_with_reserved_slot: set[SlotAvailableCallback] = set()
 
@@ -84,7 +84,7 @@ class FairSemaphore:
 
     def release(self, holder: SlotAvailableCallback) -> None:
         """Release one of the holder's slots, and offer free slots to waiting databases."""
-        self._used_slots -= 1
+        self._used_slot_count -= 1
         if remaining := self._slot_counts_by_holder.pop(holder) - 1:
             self._slot_counts_by_holder[holder] = remaining
         while self._waiter_callbacks:
@@ -105,7 +105,7 @@ class FairSemaphore:
         self._waiter_callbacks.pop(holder, None)
 
     def _has_free_slot(self, holder: SlotAvailableCallback) -> bool:
-        return self._used_slots < (
+        return self._used_slot_count < (
             self._used_slot_limit_for_extra_grants
             if holder in self._slot_counts_by_holder
             else self._total_slot_count
@@ -114,7 +114,7 @@ class FairSemaphore:
     def _grant_slot(self, holder: SlotAvailableCallback) -> None:
         self._waiter_callbacks.pop(holder, None)
         self._slot_counts_by_holder[holder] = self._slot_counts_by_holder.get(holder, 0) + 1
-        self._used_slots += 1
+        self._used_slot_count += 1
 
     def _notify_waiter_of_reserved_slot(self, holder: SlotAvailableCallback) -> None:
         try:

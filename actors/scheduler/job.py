@@ -22,20 +22,20 @@ class ThreadJob(Generic[ResultT]):
 
     Attributes:
         on_done: Called on the loop with the finished job.
-        watchdog_callback: Called on the loop every `JOB_CHECK_INTERVAL_SECONDS` while the job runs.
-        completion_lock: A lock that the thread releases when the function has returned.
+        periodic_watchdog_callback: Called on the loop every `JOB_CHECK_INTERVAL_SECONDS` while the job runs.
+        lock_released_when_done: A lock that the thread releases when the function has returned.
         must_wake_event_loop_when_done: Whether the thread must wake the loop, because the loop does not block on
-            `completion_lock`.
+            `lock_released_when_done`.
     """
 
     __slots__ = (
         "_error",
         "_function",
         "_result",
-        "completion_lock",
+        "lock_released_when_done",
         "must_wake_event_loop_when_done",
         "on_done",
-        "watchdog_callback",
+        "periodic_watchdog_callback",
     )
 
     def __init__(
@@ -44,9 +44,9 @@ class ThreadJob(Generic[ResultT]):
         done: Callable[[ThreadJob[ResultT]], None],
         watch: Callable[[], None] | None,
     ) -> None:
-        self._function, self.on_done, self.watchdog_callback = function, done, watch
+        self._function, self.on_done, self.periodic_watchdog_callback = function, done, watch
         self._error: BaseException | None = None
-        self.completion_lock = machine.current_machine.new_acquired_lock()
+        self.lock_released_when_done = machine.current_machine.new_acquired_lock()
         self.must_wake_event_loop_when_done = False
 
     def run(self) -> None:

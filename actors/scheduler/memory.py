@@ -27,7 +27,7 @@ from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import is_out_of_memory, out_of_memory_error
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.sqlite.result_limits import ResultLimits
+from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, LimitExceeded, Overloaded, TransactionLost
@@ -66,7 +66,7 @@ class QueryMemoryMeter:
         heap_bytes_when_aborted: The heap's size when the query was aborted for using the most memory, or 0.
     """
 
-    def __init__(self, deadline: QueryDeadline, results: ResultLimits) -> None:
+    def __init__(self, deadline: QueryDeadline, results: ResultSizeLimiter) -> None:
         self.deadline, self.result_limits = deadline, results
         self.heap_bytes_at_start = apsw.memory_used()
         self.attributed_heap_bytes = self.memory_pressure_check_count = self.heap_bytes_when_aborted = 0
@@ -93,7 +93,7 @@ class MemoryBudget:
         """Run a query within the memory budget. See `Engine.execute` for the arguments."""
         return engine.execute(query, seconds, refusal, budget_seconds, sink)
 
-    def track_usage(self, engine: Engine) -> contextlib.AbstractContextManager[object]:
+    def track_query_memory(self, engine: Engine) -> contextlib.AbstractContextManager[object]:
         """Return a context manager in which the engine's memory use counts toward the budget."""
         return contextlib.nullcontext()
 
@@ -154,7 +154,7 @@ class SharedMemoryBudget(MemoryBudget):
         ends_at, attempts = boottime() + seconds, 0
         while True:
             commits, attempts = engine.commit_notifier.started_commit_count, attempts + 1
-            with self.track_usage(engine) as meter:
+            with self.track_query_memory(engine) as meter:
                 execution = engine.execute(query, ends_at - boottime(), refusal, budget_seconds, sink)
             if (
                 not is_out_of_memory(execution.error)
@@ -165,7 +165,7 @@ class SharedMemoryBudget(MemoryBudget):
                 if self._is_heap_held_by_other_queries(meter):
                     return ExecutionResult([], False, TransactionLost(query.database, _HEAP_EXHAUSTED_REASON))
                 return execution
-            if sink is not None and sink.has_started:
+            if sink is not None and sink.has_opened_cursor:
                 return execution
             if attempts == MAX_OUT_OF_MEMORY_ATTEMPTS or not self._should_retry_after_out_of_memory(
                 meter, ends_at - boottime()
@@ -175,7 +175,7 @@ class SharedMemoryBudget(MemoryBudget):
                 engine.roll_back()  # the first query begins the transaction again
 
     @contextlib.contextmanager
-    def track_usage(self, engine: Engine) -> Generator[QueryMemoryMeter]:
+    def track_query_memory(self, engine: Engine) -> Generator[QueryMemoryMeter]:
         """Meter the memory that one connection uses until the block exits."""
         deadline = engine.deadline
         while self._aborted_query_meter is not None and boottime() < self._aborted_query_wait_deadline:
@@ -278,7 +278,7 @@ class SharedMemoryBudget(MemoryBudget):
 
     def _enforce_result_memory_limit(self, meters: list[QueryMemoryMeter]) -> None:
         running = [
-            one for one in meters if one.deadline.interruption_error is None and one.deadline.is_running
+            one for one in meters if one.deadline.interruption_error is None and one.deadline.is_query_running
         ]
         if sum(one.result_bytes for one in running) > self._max_result_bytes:
             what = (

@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from raylite.actors.scheduler.cursors import Cursor
-from raylite.actors.sqlite.engine import Engine, ExtensionFactories
+from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies.config import Config
 from raylite.policies.query import Query
@@ -17,7 +17,7 @@ def run_time_travel_query(
     query: Query,
     seconds: float,
     config: Config,
-    extensions: ExtensionFactories,
+    extensions: EngineExtensionFactories,
     cursor: Cursor | None,
 ) -> ExecutionResult:
     """Open a file that holds a past state of the database, run the query on this thread, and close the file."""

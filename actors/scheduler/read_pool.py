@@ -20,12 +20,12 @@ from raylite.actors.scheduler.request import (
     RequestQueue,
     ScheduledRequest,
 )
-from raylite.actors.scheduler.subprocess_protocol import DatabaseFile, extension_import_paths
+from raylite.actors.scheduler.subprocess_protocol import DatabaseFileToOpen, extension_import_paths
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.scheduler.watchdog import interrupt_overdue_statement
-from raylite.actors.scheduler.workers import DatabaseWorkers
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.sqlite.batching import ResultBatchSink
-from raylite.actors.sqlite.engine import Engine, ExtensionFactories
+from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -84,7 +84,7 @@ class _ReadConnection:
     """A read-only connection in this process. A worker thread opens it for its first read."""
 
     def __init__(self, open_engine: Callable[[], Engine], memory: MemoryBudget) -> None:
-        self._engine_factory, self._memory_budget = open_engine, memory
+        self._open_sqlite_engine, self._memory_budget = open_engine, memory
         self.engine: Engine | None = None
 
     def execute(
@@ -97,7 +97,7 @@ class _ReadConnection:
     ) -> ExecutionResult:
         if self.engine is None:
             try:
-                self.engine = self._memory_budget.open_connection(self._engine_factory)
+                self.engine = self._memory_budget.open_connection(self._open_sqlite_engine)
             except Corrupt as error:
                 return ExecutionResult([], False, error)
         self.engine.set_change_counters(counters)
@@ -125,7 +125,7 @@ class ReadPool:
       cursor, is queued again and restarts once, on a long-read connection.
     - Subprocess readers run the queries of read-only tokens in child processes, which can be killed.
 
-    A long read or a subprocess read also needs a semaphore slot from the process's `SqlResources`.
+    A long read or a subprocess read also needs a semaphore slot from the process's `SqlExecutionResources`.
 
     Attributes:
         admission_control: The process's limit on queries in flight, which the caller applies.
@@ -136,14 +136,19 @@ class ReadPool:
         name: str,
         path: str,
         config: Config,
-        workers: DatabaseWorkers,
+        workers: DatabaseWorkerThreads,
         source: DatabaseStateProvider,
         sink: ReadOutcomeHandler,
         *,
         on_primary: bool,
-        extensions: ExtensionFactories,
+        extensions: EngineExtensionFactories,
     ) -> None:
-        self._database_name, self._workers, self._database_state_provider, self._outcome_handler = (
+        (
+            self._database_name,
+            self._database_workers,
+            self._database_state_provider,
+            self._read_outcome_handler,
+        ) = (
             name,
             workers,
             source,
@@ -163,7 +168,7 @@ class ReadPool:
         ]
         self._free_short_read_connections = [_ReadConnection(open_engine, resources.memory_budget)]
         self._database_file, self._subprocess_read_count = (
-            DatabaseFile(os.fsencode(path), on_primary, extension_import_paths(extensions)),
+            DatabaseFileToOpen(os.fsencode(path), on_primary, extension_import_paths(extensions)),
             0,
         )
         self._first_attempt_read_queue = RequestQueue[ScheduledRequest](self._on_queue_timeout)
@@ -176,12 +181,12 @@ class ReadPool:
         workers.add_idle_callback(self._close_connections)
 
     @property
-    def name(self) -> str:
+    def database_name(self) -> str:
         """The database's name."""
         return self._database_name
 
     @property
-    def pins_wal(self) -> bool:
+    def may_block_wal_restart(self) -> bool:
         """Whether a read is running that may keep the WAL from restarting for a long time."""
         return (
             len(self._free_long_read_connections) < limits.MAX_CONCURRENT_SLOW_READS
@@ -202,7 +207,7 @@ class ReadPool:
         if (
             engine is None
             or self._is_closed
-            or not self._workers.may_block_event_loop
+            or not self._database_workers.may_block_event_loop
             or source.is_committing()
         ):
             return None
@@ -213,7 +218,7 @@ class ReadPool:
         finally:
             engine.is_on_event_loop = False
         took = boottime() - began
-        self._workers.add_loop_blocked_time(took)
+        self._database_workers.add_loop_blocked_time(took)
         if execution.sql_over_time_budget or took > limits.SLOW_QUERY_THRESHOLD_SECONDS:
             self._known_fast_statements.mark_slow(query.statements)
         return (
@@ -233,10 +238,12 @@ class ReadPool:
         )
         limit = limits.WAITING_QUERIES // 2
         if self._is_closed:
-            self._outcome_handler.fail_request(request, self._closed_error())
+            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
         elif waiting >= limit:
             what = f"the read queue of database {self._database_name!r} is full ({limit:,} reads)"
-            self._outcome_handler.fail_request(request, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT))
+            self._read_outcome_handler.fail_request(
+                request, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT)
+            )
         else:
             (self._subprocess_read_queue if is_untrusted else self._first_attempt_read_queue).push(request)
             self._start_queued_reads()
@@ -253,7 +260,7 @@ class ReadPool:
             *self._slow_read_queue.drain(),
             *self._subprocess_read_queue.drain(),
         ):
-            self._outcome_handler.fail_request(request, self._closed_error())
+            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
 
     async def close(self) -> None:
         """Stop the pool, wait for the running reads and close the connections. Safe to repeat."""
@@ -267,7 +274,7 @@ class ReadPool:
         for connection in (*self._free_long_read_connections, *self._free_short_read_connections):
             connection.close()
         for reader in self._sql_resources.free_subprocess_readers:
-            reader.close_file(self._database_file)
+            reader.kill_child_if_file_open(self._database_file)
 
     def _start_queued_reads(self) -> None:
         if self._is_starting_queued_reads:
@@ -371,9 +378,9 @@ class ReadPool:
         self, request: ScheduledRequest, first: ExecutionResult, position: Bookmark
     ) -> None:
         if self._is_closed:
-            self._outcome_handler.fail_request(request, self._closed_error())
+            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
         elif not request.is_finished:
-            self._outcome_handler.on_read_finished(request, first, position)
+            self._read_outcome_handler.on_read_finished(request, first, position)
 
     def _release_long_read_connection(self, connection: _ReadConnection) -> None:
         self._free_long_read_connections.append(connection)
@@ -423,7 +430,7 @@ class ReadPool:
 
         request.apply_event(RequestEvent.START)
         self._running_reads[reader] = request
-        self._workers.start_job(
+        self._database_workers.start_job(
             read,
             done,
             partial(self._interrupt_if_overdue_or_closed, reader, request),
@@ -436,13 +443,13 @@ class ReadPool:
         try:
             execution, position = job.result()
         except Error as error:
-            self._outcome_handler.fail_request(request, error)
+            self._read_outcome_handler.fail_request(request, error)
             return
         except Exception:  # a bug ends only this primary or replica, so its caller still needs a response
-            self._outcome_handler.fail_request(request, self._closed_error())
+            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
             raise
         if self._is_closed:
-            self._outcome_handler.fail_request(request, self._closed_error())
+            self._read_outcome_handler.fail_request(request, self._build_pool_closed_error())
         elif execution.sql_over_time_budget:
             request.apply_event(RequestEvent.REQUEUE)
             self._slow_read_queue.push(request)
@@ -453,7 +460,7 @@ class ReadPool:
                 and not (execution.needs_writer or request.query.only_reads)
             ):
                 self._known_fast_statements.record_durations(request.query.statements, execution.results)
-            self._outcome_handler.on_read_finished(request, execution, position)
+            self._read_outcome_handler.on_read_finished(request, execution, position)
 
     def _interrupt_if_overdue_or_closed(
         self, reader: _ConnectionOrSubprocessReader, request: ScheduledRequest
@@ -465,17 +472,17 @@ class ReadPool:
             and reader.engine
             and (error := interrupt_overdue_statement(reader.engine))
         ):
-            self._outcome_handler.fail_request(request, error)
-            self._workers.mark_job_stuck()
-            self._outcome_handler.on_statement_stuck(error)
+            self._read_outcome_handler.fail_request(request, error)
+            self._database_workers.mark_job_stuck()
+            self._read_outcome_handler.on_statement_stuck(error)
 
     def _on_queue_timeout(self, request: ScheduledRequest) -> None:
         what = f"the query timed out waiting for a read connection of database {self._database_name!r}"
-        self._outcome_handler.fail_request(
+        self._read_outcome_handler.fail_request(
             request, Overloaded(what, len(self._running_reads), SEE_QUERIES_COMMAND_HINT)
         )
 
-    def _closed_error(self) -> Unreachable:
+    def _build_pool_closed_error(self) -> Unreachable:
         return Unreachable(
             f"database {self._database_name!r}",
             "the read cannot run, because the database file is being closed",

@@ -35,21 +35,21 @@ class RequestEvent(enum.IntEnum):
 
     START = enum.auto()
     REQUEUE = enum.auto()
-    FINISH = enum.auto()
-    RESPOND = enum.auto()
+    FINISH_EXECUTION = enum.auto()
+    SEND_RESPONSE = enum.auto()
     FAIL = enum.auto()
 
 
-REQUEST_TRANSITIONS: Final = {
+REQUEST_STATE_TRANSITIONS: Final = {
     (RequestState.QUEUED, RequestEvent.START): RequestState.RUNNING,
     (RequestState.QUEUED, RequestEvent.FAIL): RequestState.REJECTED,
     (RequestState.RUNNING, RequestEvent.REQUEUE): RequestState.QUEUED,
-    (RequestState.RUNNING, RequestEvent.FINISH): RequestState.AWAITING_QUORUM,
+    (RequestState.RUNNING, RequestEvent.FINISH_EXECUTION): RequestState.AWAITING_QUORUM,
     (RequestState.RUNNING, RequestEvent.FAIL): RequestState.FAILED,
-    (RequestState.AWAITING_QUORUM, RequestEvent.RESPOND): RequestState.DONE,
+    (RequestState.AWAITING_QUORUM, RequestEvent.SEND_RESPONSE): RequestState.DONE,
     (RequestState.AWAITING_QUORUM, RequestEvent.FAIL): RequestState.FAILED,
 }
-_FINAL_STATES: Final = frozenset(RequestState) - {state for state, _ in REQUEST_TRANSITIONS}
+_FINAL_STATES: Final = frozenset(RequestState) - {state for state, _ in REQUEST_STATE_TRANSITIONS}
 
 
 class ScheduledRequest:
@@ -70,7 +70,7 @@ class ScheduledRequest:
 
     def apply_event(self, transition: RequestEvent) -> None:
         """Move the request to its next state. Raises `KeyError` for an event that the current state does not allow."""
-        self.state = REQUEST_TRANSITIONS[self.state, transition]
+        self.state = REQUEST_STATE_TRANSITIONS[self.state, transition]
 
     @property
     def is_finished(self) -> bool:
@@ -78,7 +78,7 @@ class ScheduledRequest:
         return self.state in _FINAL_STATES
 
     @property
-    def queue_deadline(self) -> float:
+    def queue_wait_deadline(self) -> float:
         """The time at which a queued request is rejected: early enough for the error to reach the client."""
         return self.deadline - min(
             limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS, (self.deadline - self.arrived_at) / 10
@@ -89,7 +89,9 @@ RequestT = TypeVar("RequestT", bound=ScheduledRequest)
 
 
 class RequestQueue(Generic[RequestT]):
-    """A FIFO queue of requests. A request that is still queued at its `queue_deadline` goes to the callback `expired`.
+    """A FIFO queue of requests.
+
+    A request that is still queued at its `queue_wait_deadline` goes to the callback `expired`.
 
     One timer serves the whole queue.
     """
@@ -111,8 +113,8 @@ class RequestQueue(Generic[RequestT]):
         self._requests[request] = None
         if front:
             self._requests.move_to_end(request, last=False)
-        if request.queue_deadline < self._next_expiry_at:
-            self._set_expiry_timer(request.queue_deadline)
+        if request.queue_wait_deadline < self._next_expiry_at:
+            self._set_expiry_timer(request.queue_wait_deadline)
 
     def first(self) -> RequestT | None:
         """Return the request at the front without removing it."""
@@ -140,7 +142,7 @@ class RequestQueue(Generic[RequestT]):
 
     def _expire_overdue_requests(self) -> None:
         now = boottime()
-        for request in [one for one in self._requests if one.queue_deadline <= now]:
+        for request in [one for one in self._requests if one.queue_wait_deadline <= now]:
             if self.remove(request):
                 self._on_expired(request)
-        self._set_expiry_timer(min((one.queue_deadline for one in self._requests), default=math.inf))
+        self._set_expiry_timer(min((one.queue_wait_deadline for one in self._requests), default=math.inf))

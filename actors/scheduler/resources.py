@@ -52,7 +52,7 @@ class IdleDatabaseDetector:
         self._idle_period_seconds, self._loop = seconds, asyncio.get_running_loop()
         self._callbacks_of_active_databases: dict[Callable[[], None], None] = {}
         self._callbacks_of_inactive_databases: dict[Callable[[], None], None] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._idle_check_timer: asyncio.TimerHandle | None = None
 
     def record_activity(self, on_idle: Callable[[], None]) -> None:
         """Restart a database's idle period, at whose end `on_idle` is called.
@@ -63,9 +63,9 @@ class IdleDatabaseDetector:
             return
         self._callbacks_of_active_databases[on_idle] = None
         self._callbacks_of_inactive_databases.pop(on_idle, None)
-        if self._timer is None:
-            self._timer = self._loop.call_later(
-                self._idle_period_seconds, self._notify_idle, self._idle_period_seconds
+        if self._idle_check_timer is None:
+            self._idle_check_timer = self._loop.call_later(
+                self._idle_period_seconds, self._call_idle_callbacks, self._idle_period_seconds
             )
 
     def unregister(self, on_idle: Callable[[], None]) -> None:
@@ -77,33 +77,33 @@ class IdleDatabaseDetector:
         """Forget all databases and cancel the timer."""
         self._callbacks_of_active_databases.clear()
         self._callbacks_of_inactive_databases.clear()
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._idle_check_timer is not None:
+            self._idle_check_timer.cancel()
 
-    def _notify_idle(self, seconds: float) -> None:
+    def _call_idle_callbacks(self, seconds: float) -> None:
         for on_idle in [*islice(self._callbacks_of_inactive_databases, _IDLE_CALLBACKS_PER_LOOP_ITERATION)]:
             self._callbacks_of_inactive_databases.pop(on_idle, None)
             on_idle()
         if self._callbacks_of_inactive_databases:
-            self._timer = self._loop.call_later(0, self._notify_idle, seconds)
+            self._idle_check_timer = self._loop.call_later(0, self._call_idle_callbacks, seconds)
             return
         self._callbacks_of_inactive_databases, self._callbacks_of_active_databases = (
             self._callbacks_of_active_databases,
             {},
         )
-        self._timer = (
-            self._loop.call_later(seconds, self._notify_idle, seconds)
+        self._idle_check_timer = (
+            self._loop.call_later(seconds, self._call_idle_callbacks, seconds)
             if self._callbacks_of_inactive_databases
             else None
         )
 
 
 @dataclass(frozen=True, slots=True)
-class SqlResources:
+class SqlExecutionResources:
     """The threads, memory and limits with which a process runs SQL. All its databases share them.
 
-    `for_dedicated_actor` and `for_host` hold every difference between a process with one database and a
-    host process with many. These resources belong to the process's event loop.
+    `for_single_database_actor` and `for_shared_host_actor` hold every difference between a process with one database
+    and a host process with many. These resources belong to the process's event loop.
 
     Attributes:
         thread_pool: The worker threads.
@@ -113,7 +113,7 @@ class SqlResources:
         subprocess_reader_slots: One slot for each child process. Taking a free child requires a slot.
         subprocess_readers: All the child processes for the queries of read-only tokens.
         free_subprocess_readers: The child processes that are not running a query.
-        idle_detector: Makes idle databases release their caches and read connections.
+        idle_database_detector: Makes idle databases release their caches and read connections.
         statement_cache_size: The size of a write connection's statement cache.
         allows_sql_on_event_loop: Whether SQL may run on the event loop.
         stop_timeout_seconds: How long a database that closes waits for its running jobs.
@@ -126,15 +126,15 @@ class SqlResources:
     subprocess_reader_slots: FairSemaphore
     subprocess_readers: tuple[SubprocessReader, ...]
     free_subprocess_readers: list[SubprocessReader]
-    idle_detector: IdleDatabaseDetector
+    idle_database_detector: IdleDatabaseDetector
     statement_cache_size: int
     allows_sql_on_event_loop: bool
     stop_timeout_seconds: float
 
     @classmethod
-    def for_dedicated_actor(
+    def for_single_database_actor(
         cls, name: str, config: Config, crash: Callable[[BaseException], None]
-    ) -> SqlResources:
+    ) -> SqlExecutionResources:
         """Create the resources for a process with one database. Only the database's own limits apply.
 
         Args:
@@ -161,17 +161,19 @@ class SqlResources:
             subprocess_reader_slots=FairSemaphore(len(readers), len(readers)),
             subprocess_readers=readers,
             free_subprocess_readers=[*readers],
-            idle_detector=IdleDatabaseDetector(None),
+            idle_database_detector=IdleDatabaseDetector(None),
             statement_cache_size=STATEMENT_CACHE_SIZE,
             allows_sql_on_event_loop=True,
             stop_timeout_seconds=limits.DATABASE_CLOSE_TIMEOUT_SECONDS,
         )
 
     @classmethod
-    def for_host(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> SqlResources:
+    def for_shared_host_actor(
+        cls, name: str, config: Config, crash: Callable[[BaseException], None]
+    ) -> SqlExecutionResources:
         """Create the resources for a host process with many databases. No single database can use them up.
 
-        See `for_dedicated_actor` for the arguments.
+        See `for_single_database_actor` for the arguments.
         """
         memory = SharedMemoryBudget(config)
         # The next query may be another tenant's, so a child closes the file after each query.
@@ -193,7 +195,7 @@ class SqlResources:
             subprocess_reader_slots=FairSemaphore(len(readers), limits.MAX_READER_PROCESSES),
             subprocess_readers=readers,
             free_subprocess_readers=[*readers],
-            idle_detector=IdleDatabaseDetector(IDLE_CACHE_RELEASE_SECONDS),
+            idle_database_detector=IdleDatabaseDetector(IDLE_CACHE_RELEASE_SECONDS),
             statement_cache_size=HOST_STATEMENT_CACHE_SIZE,
             # Other parameters can make fast SQL slow, and even a short write can wait for the disk. Other databases
             # would wait with it.
@@ -206,7 +208,7 @@ class SqlResources:
 
         Call this once the databases have stopped or are stuck.
         """
-        self.idle_detector.stop()
+        self.idle_database_detector.stop()
         for reader in self.subprocess_readers:
             reader.close()
         self.memory_budget.close()

@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from raylite.actors.platform.child import MessageCodec
-from raylite.actors.sqlite.engine import ExtensionFactories
+from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import errors
 from raylite.policies.config import Config
@@ -22,7 +22,7 @@ class ChildProcessSettings(msgspec.Struct, frozen=True):
     idle_exit_seconds: float
 
 
-class DatabaseFile(msgspec.Struct, frozen=True, array_like=True):
+class DatabaseFileToOpen(msgspec.Struct, frozen=True, array_like=True):
     """Tells a child process which file to open, whether the file is a primary's, and which extensions to load."""
 
     path: bytes
@@ -30,7 +30,7 @@ class DatabaseFile(msgspec.Struct, frozen=True, array_like=True):
     extensions: tuple[str, ...] = ()
 
 
-def extension_import_paths(extensions: ExtensionFactories) -> tuple[str, ...]:
+def extension_import_paths(extensions: EngineExtensionFactories) -> tuple[str, ...]:
     """Return the `module:class` paths by which a child process imports these `EngineExtension` classes."""
     return tuple(f"{one.__module__}:{one.__qualname__}" for one in extensions)
 
@@ -44,16 +44,16 @@ class SubprocessReadRequest(msgspec.Struct, frozen=True, array_like=True):
     query: Query
     deadline: float
     writer_change_counters: tuple[int, int, int]
-    file: DatabaseFile
+    file: DatabaseFileToOpen
 
 
-def _decode_error(_kind: type, value: Any) -> errors.Error:
+def _error_decoding_hook(_kind: type, value: Any) -> errors.Error:
     name, fields = value
     return errors.decode(name, tuple(fields))
 
 
-_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=errors.encode)
-TO_CHILD_CODEC: Final = MessageCodec(_ENCODER, msgspec.msgpack.Decoder(SubprocessReadRequest))
+_MSGPACK_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=errors.encode)
+TO_CHILD_CODEC: Final = MessageCodec(_MSGPACK_ENCODER, msgspec.msgpack.Decoder(SubprocessReadRequest))
 FROM_CHILD_CODEC: Final = MessageCodec(
-    _ENCODER, msgspec.msgpack.Decoder(ExecutionResult, dec_hook=_decode_error)
+    _MSGPACK_ENCODER, msgspec.msgpack.Decoder(ExecutionResult, dec_hook=_error_decoding_hook)
 )

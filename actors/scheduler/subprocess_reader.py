@@ -17,10 +17,10 @@ from raylite.actors.platform.child import ChildProcess, MessageChannel
 from raylite.actors.scheduler.subprocess_protocol import (
     FROM_CHILD_CODEC,
     ChildProcessSettings,
-    DatabaseFile,
+    DatabaseFileToOpen,
     SubprocessReadRequest,
 )
-from raylite.actors.sqlite.deadline import timeout_error
+from raylite.actors.sqlite.deadline import build_query_timeout_error
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies.config import Config
 from raylite.policies.errors import Cancelled, Error, Interrupted, Unreachable
@@ -35,7 +35,7 @@ _KILL_DELAY_AFTER_TIMEOUT_SECONDS: Final = 0.2
 Clients wait 0.5 s past the deadline.
 """
 _CHILD_NAME_IN_ERRORS: Final = "the process that runs read-only queries"
-_CHILD_MODULE: Final = "raylite.actors.scheduler.subprocess_main"
+_CHILD_PROCESS_MAIN_MODULE: Final = "raylite.actors.scheduler.subprocess_main"
 
 
 class SubprocessReader:
@@ -49,19 +49,19 @@ class SubprocessReader:
 
     def __init__(self, config: Config, *, keeps_file_open: bool) -> None:
         self._config, self._keeps_file_open = config, keeps_file_open
-        self._file_open_in_child: DatabaseFile | None = None
+        self._file_open_in_child: DatabaseFileToOpen | None = None
         self._lock = threading.Lock()
-        self._child: ChildProcess | None = None
+        self._child_process: ChildProcess | None = None
         self._is_interrupted = self._is_closed = False
 
     @property
     def pid(self) -> int | None:
         """The child's process id, or None if no child was started or the last one was reaped."""
-        child = self._child
+        child = self._child_process
         return None if child is None else child.pid
 
     def execute(
-        self, query: Query, seconds: float, counters: tuple[int, int, int], file: DatabaseFile
+        self, query: Query, seconds: float, counters: tuple[int, int, int], file: DatabaseFileToOpen
     ) -> ExecutionResult:
         """Run a query in the child process, and block until it ends. `seconds` includes the time to start the child.
 
@@ -78,7 +78,7 @@ class SubprocessReader:
                 self._file_open_in_child = file
             try:
                 validate_query(query)  # some invalid values cannot be encoded
-                return self._execute(request, seconds)
+                return self._execute_in_child_process(request, seconds)
             except Error as error:
                 return ExecutionResult([], False, error.with_traceback(None))
 
@@ -86,7 +86,7 @@ class SubprocessReader:
         """End the running query, if there is one, with `Interrupted`. Any thread may call this."""
         self._is_interrupted = True
 
-    def close_file(self, file: DatabaseFile) -> None:
+    def kill_child_if_file_open(self, file: DatabaseFileToOpen) -> None:
         """Kill the child process if it may have this file open. The reader must not be running a query."""
         if self._file_open_in_child == file:
             with self._lock:
@@ -98,13 +98,13 @@ class SubprocessReader:
         with self._lock:
             self._kill_child()
 
-    def _execute(self, request: SubprocessReadRequest, seconds: float) -> ExecutionResult:
+    def _execute_in_child_process(self, request: SubprocessReadRequest, seconds: float) -> ExecutionResult:
         self._raise_if_interrupted(request.query)
-        if self._child is not None and not self._child.is_alive():
+        if self._child_process is not None and not self._child_process.is_alive():
             self._kill_child()
         while True:
-            reused = self._child is not None
-            child = self._child = self._child or self._start_child()
+            reused = self._child_process is not None
+            child = self._child_process = self._child_process or self._start_child()
             try:
                 return self._send_and_receive(child, request, seconds)
             except (OSError, EOFError):
@@ -121,7 +121,7 @@ class SubprocessReader:
     def _start_child(self) -> ChildProcess:
         setup = ChildProcessSettings(self._config, self._keeps_file_open, CHILD_IDLE_EXIT_SECONDS)
         try:
-            return ChildProcess(_CHILD_MODULE, setup, runs_user_code=False)
+            return ChildProcess(_CHILD_PROCESS_MAIN_MODULE, setup, runs_user_code=False)
         except OSError as error:
             raise Unreachable(_CHILD_NAME_IN_ERRORS, f"the process could not be started: {error}") from error
 
@@ -135,7 +135,7 @@ class SubprocessReader:
             self._raise_if_interrupted(request.query)
             now = time.monotonic()
             if now > kill_at:
-                raise timeout_error(now - request.deadline + seconds, seconds)
+                raise build_query_timeout_error(now - request.deadline + seconds, seconds)
 
         channel = MessageChannel(child, FROM_CHILD_CODEC)
         channel.send(request, check=check_wait)
@@ -148,6 +148,6 @@ class SubprocessReader:
             raise Cancelled("the query")
 
     def _kill_child(self) -> None:
-        child, self._child = self._child, None
+        child, self._child_process = self._child_process, None
         if child is not None:
             child.kill()

@@ -25,7 +25,7 @@ MAX_CONCURRENT_FAST_JOBS: Final = 16
 THREAD_IDLE_EXIT_SECONDS: Final = 5.0
 """Idle time after which a worker thread exits. The exit can come up to twice this time after its last job."""
 
-_ThreadInbox = queue.SimpleQueue[ThreadJob[Any] | None]
+_ThreadJobQueue = queue.SimpleQueue[ThreadJob[Any] | None]
 """The queue on which one thread waits for its next job. None ends the thread."""
 
 
@@ -87,10 +87,10 @@ class ThreadPool:
             skip_wait_after_seconds,
         )
         self._loop = asyncio.get_running_loop()
-        self._threads: dict[_ThreadInbox, threading.Thread] = {}
+        self._threads: dict[_ThreadJobQueue, threading.Thread] = {}
         self._stopping_threads: list[threading.Thread] = []
-        self._idle_threads: list[tuple[_ThreadInbox, float]] = []
-        self._running_jobs: dict[ThreadJob[Any], tuple[DatabaseJobState, _ThreadInbox, float]] = {}
+        self._idle_threads: list[tuple[_ThreadJobQueue, float]] = []
+        self._running_jobs: dict[ThreadJob[Any], tuple[DatabaseJobState, _ThreadJobQueue, float]] = {}
         self._running_jobs_not_yet_slow: set[ThreadJob[Any]] = set()
         self._queued_jobs: dict[DatabaseJobState, deque[ThreadJob[Any]]] = {}
         self._job_check_timer: asyncio.TimerHandle | None = None
@@ -124,13 +124,15 @@ class ThreadPool:
         else:
             started_at = self._dispatch_job(tenant, job, inbox)
             if not job.must_wake_event_loop_when_done:
-                has_ended = job.completion_lock.acquire(timeout=limits.MAX_LOOP_BLOCK_FOR_THREAD_SECONDS)
+                has_ended = job.lock_released_when_done.acquire(
+                    timeout=limits.MAX_LOOP_BLOCK_FOR_THREAD_SECONDS
+                )
                 self.add_loop_blocked_time(boottime() - started_at)
                 if has_ended:
                     self._finish_job(job)
                     return
                 job.must_wake_event_loop_when_done = True
-                if job.completion_lock.acquire(
+                if job.lock_released_when_done.acquire(
                     blocking=False
                 ):  # the thread may have read `must_wake_event_loop_when_done` too early
                     self._loop.call_soon(self._finish_job, job)
@@ -147,25 +149,25 @@ class ThreadPool:
         threads, deadline = self._stopping_threads, boottime() + limits.STUCK_SECONDS
         await wait_until(lambda: boottime() > deadline or not any(one.is_alive() for one in threads))
 
-    def _run_worker_thread(self, inbox: _ThreadInbox) -> None:
+    def _run_worker_thread(self, inbox: _ThreadJobQueue) -> None:
         """Run the jobs that arrive in the inbox. This is the body of a worker thread."""
         while (job := inbox.get()) is not None:
             job.run()
-            job.completion_lock.release()
+            job.lock_released_when_done.release()
             if job.must_wake_event_loop_when_done:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(self._finish_job, job)
             del job  # its result may be large, and the next job far off
 
-    def _take_free_thread(self) -> _ThreadInbox | None:
+    def _take_free_thread(self) -> _ThreadJobQueue | None:
         if len(self._running_jobs_not_yet_slow) >= MAX_CONCURRENT_FAST_JOBS:
             return None
         if self._idle_threads:
             return self._idle_threads.pop()[0]
         return self._start_thread() if len(self._threads) < self._max_threads else None
 
-    def _start_thread(self) -> _ThreadInbox | None:
-        inbox: _ThreadInbox = machine.current_machine.new_queue()
+    def _start_thread(self) -> _ThreadJobQueue | None:
+        inbox: _ThreadJobQueue = machine.current_machine.new_thread_safe_queue()
         try:
             self._threads[inbox] = machine.current_machine.start_thread(
                 lambda: self._run_worker_thread(inbox), self._thread_name
@@ -174,7 +176,7 @@ class ThreadPool:
             return None
         return inbox
 
-    def _dispatch_job(self, tenant: DatabaseJobState, job: ThreadJob[Any], inbox: _ThreadInbox) -> float:
+    def _dispatch_job(self, tenant: DatabaseJobState, job: ThreadJob[Any], inbox: _ThreadJobQueue) -> float:
         """Hand a job to a thread, and return its start time."""
         now = boottime()
         self._running_jobs[job] = tenant, inbox, now
@@ -221,9 +223,9 @@ class ThreadPool:
         for job, (tenant, _, started_at) in [*self._running_jobs.items()]:
             if started_at <= slow_since:
                 self._running_jobs_not_yet_slow.discard(job)
-            if job.watchdog_callback is not None and job in self._running_jobs:
+            if job.periodic_watchdog_callback is not None and job in self._running_jobs:
                 try:
-                    job.watchdog_callback()
+                    job.periodic_watchdog_callback()
                 except Exception as error:  # noqa: BLE001 - as in `_finish_job`
                     tenant.on_callback_error(error)
         try:
@@ -254,7 +256,7 @@ class ThreadPool:
                 THREAD_IDLE_EXIT_SECONDS, self._end_idle_threads
             )
 
-    def _end_thread(self, inbox: _ThreadInbox) -> threading.Thread:
+    def _end_thread(self, inbox: _ThreadJobQueue) -> threading.Thread:
         inbox.put(None)
         return self._threads.pop(inbox)
 

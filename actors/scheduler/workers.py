@@ -13,15 +13,15 @@ from typing import Any, TypeVar
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.job import ThreadJob, wait_until
-from raylite.actors.scheduler.resources import SqlResources
+from raylite.actors.scheduler.resources import SqlExecutionResources
 from raylite.actors.scheduler.thread_pool import DatabaseJobState
 from raylite.policies.errors import Unreachable
 
 ResultT = TypeVar("ResultT")
 
 
-class DatabaseWorkers:
-    """Runs one database's jobs on the threads of its `SqlResources`. All methods belong to the event loop.
+class DatabaseWorkerThreads:
+    """Runs one database's jobs on the threads of its `SqlExecutionResources`. All methods belong to the event loop.
 
     Args:
         name: The database's name.
@@ -29,9 +29,11 @@ class DatabaseWorkers:
         resources: The resources of the process.
     """
 
-    def __init__(self, name: str, crash: Callable[[BaseException], None], resources: SqlResources) -> None:
+    def __init__(
+        self, name: str, crash: Callable[[BaseException], None], resources: SqlExecutionResources
+    ) -> None:
         self._database_name, self.resources = name, resources
-        self._thread_pool, self._job_state = resources.thread_pool, DatabaseJobState(crash)
+        self._thread_pool, self._state_in_thread_pool = resources.thread_pool, DatabaseJobState(crash)
         self._loop = asyncio.get_running_loop()
         self._is_stopped = False
         self._idle_callbacks: list[Callable[[], None]] = []
@@ -69,8 +71,8 @@ class DatabaseWorkers:
             raise Unreachable(
                 "the database is closing", f"the SQLite threads of {self._database_name!r} have stopped"
             )
-        self.resources.idle_detector.record_activity(self._on_idle)
-        self._thread_pool.start_job(self._job_state, ThreadJob(function, done, watch), wait)
+        self.resources.idle_database_detector.record_activity(self._call_idle_callbacks)
+        self._thread_pool.start_job(self._state_in_thread_pool, ThreadJob(function, done, watch), wait)
 
     def run_on_event_loop(
         self, function: Callable[[], ResultT], done: Callable[[ThreadJob[ResultT]], None]
@@ -94,35 +96,35 @@ class DatabaseWorkers:
     def record_activity(self) -> None:
         """Restart the database's idle period, at whose end the idle callbacks run."""
         if not self._is_stopped:
-            self.resources.idle_detector.record_activity(self._on_idle)
+            self.resources.idle_database_detector.record_activity(self._call_idle_callbacks)
 
     def mark_job_stuck(self) -> None:
         """Record that a job cannot be interrupted, so that the thread pool checks the running jobs less often."""
-        self._job_state.has_stuck_job = True
+        self._state_in_thread_pool.has_stuck_job = True
 
     async def stop(self) -> None:
         """Reject new jobs, and wait for the queued and running jobs to end. Safe to repeat.
 
         Raises:
-            Unreachable: A job is still running after `SqlResources.stop_timeout_seconds`.
+            Unreachable: A job is still running after `SqlExecutionResources.stop_timeout_seconds`.
         """
         seconds = self.resources.stop_timeout_seconds
         self._is_stopped, deadline = True, boottime() + seconds
-        self.resources.idle_detector.unregister(self._on_idle)
-        await wait_until(lambda: not self._job_state.unfinished_job_count or boottime() > deadline)
-        if self._job_state.unfinished_job_count:
+        self.resources.idle_database_detector.unregister(self._call_idle_callbacks)
+        await wait_until(lambda: not self._state_in_thread_pool.unfinished_job_count or boottime() > deadline)
+        if self._state_in_thread_pool.unfinished_job_count:
             reason = f"a SQLite thread of {self._database_name!r} did not stop within {seconds:g} s"
             raise Unreachable("cannot close the database", reason)
 
-    def _on_idle(self) -> None:
-        if self._job_state.unfinished_job_count:
+    def _call_idle_callbacks(self) -> None:
+        if self._state_in_thread_pool.unfinished_job_count:
             self.record_activity()
             return
         try:
             for callback in self._idle_callbacks:
                 callback()
         except Exception as error:  # noqa: BLE001 - the loop would only log it
-            self._job_state.on_callback_error(error)
+            self._state_in_thread_pool.on_callback_error(error)
 
 
 def resolve_future_from_job(future: asyncio.Future[ResultT], job: ThreadJob[ResultT]) -> None:
@@ -138,8 +140,8 @@ def resolve_future_from_job(future: asyncio.Future[ResultT], job: ThreadJob[Resu
 class SerialJobQueue:
     """Runs functions on worker threads one at a time, in order. The caller bounds the length of the queue."""
 
-    def __init__(self, workers: DatabaseWorkers) -> None:
-        self._workers = workers
+    def __init__(self, workers: DatabaseWorkerThreads) -> None:
+        self._database_workers = workers
         self._jobs: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
 
     def __len__(self) -> int:
@@ -150,15 +152,15 @@ class SerialJobQueue:
         future: asyncio.Future[ResultT] = asyncio.get_running_loop().create_future()
         self._jobs.append((function, future))
         if len(self._jobs) == 1:
-            self._start_next()
+            self._start_next_job()
         return future
 
-    def _start_next(self) -> None:
+    def _start_next_job(self) -> None:
         while self._jobs:
             function, future = self._jobs[0]
             if not future.cancelled():
                 try:
-                    self._workers.start_job(function, self._on_job_done)
+                    self._database_workers.start_job(function, self._on_job_done)
                 except Unreachable as error:
                     future.set_exception(error)
                 else:
@@ -167,4 +169,4 @@ class SerialJobQueue:
 
     def _on_job_done(self, job: ThreadJob[Any]) -> None:
         resolve_future_from_job(self._jobs.popleft()[1], job)
-        self._start_next()
+        self._start_next_job()

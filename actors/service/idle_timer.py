@@ -37,7 +37,7 @@ class IdleTimer:
         self._last_active_at = self._clock()
 
     @contextlib.contextmanager
-    def track_query(self, query: Query) -> Generator[None]:
+    def mark_busy_during_query(self, query: Query) -> Generator[None]:
         """Count the actor as busy with the query until the block exits."""
         self.adjust_operations_in_progress(1)
         self.queries_in_progress[id(query)] = query, self._clock()

@@ -26,7 +26,7 @@ class ReconnectingActorLink:
         on_up: Called with each new connection.
         on_down: Called when that connection has closed.
         handler: Serves the remote actor's requests.
-        on_demand: Whether each attempt to connect, after the first, waits for `request_connection`.
+        on_demand: Whether each attempt to connect, after the first, waits for `trigger_reconnect_attempt`.
         backoff: The delays between attempts. If given, they also grow when a connection closes at once.
     """
 
@@ -41,7 +41,7 @@ class ReconnectingActorLink:
         on_demand: bool = False,
         backoff: Backoff | None = None,
     ) -> None:
-        self._backoff = backoff
+        self._reconnect_backoff = backoff
         self._connect_requested_event = asyncio.Event() if on_demand else None
         self.remote_actor_name = actor
         self.connection: Connection | None = None
@@ -51,9 +51,9 @@ class ReconnectingActorLink:
             on_down,
             handler,
         )
-        self._reconnect_task = service.spawn(self._run())
+        self._reconnect_task = service.spawn(self._run_reconnect_loop())
 
-    def request_connection(self) -> None:
+    def trigger_reconnect_attempt(self) -> None:
         """Trigger one attempt to reconnect, if the link was created with `on_demand` and is disconnected."""
         if self._connect_requested_event is not None and (
             self.connection is None or not self.connection.is_open
@@ -71,7 +71,7 @@ class ReconnectingActorLink:
         if self.connection is not None:
             self.connection.close()
 
-    async def _run(self) -> None:
+    async def _run_reconnect_loop(self) -> None:
         failures = 0
         while True:
             try:
@@ -92,15 +92,17 @@ class ReconnectingActorLink:
             self._on_disconnected()
             # An actor that closes so soon is running but not ready, and would reject an immediate retry too.
             if boottime() - since < RECONNECT_BACKOFF.max_delay_seconds:
-                await self._pause_before_reconnect(failures if self._backoff else 0)
-                failures = failures + 1 if self._backoff else 0
+                await self._pause_before_reconnect(failures if self._reconnect_backoff else 0)
+                failures = failures + 1 if self._reconnect_backoff else 0
             else:
                 failures = 0
                 await self._wait_for_connect_request()
 
     async def _pause_before_reconnect(self, failures: int) -> None:
         await asyncio.sleep(
-            (self._backoff or RECONNECT_BACKOFF).delay_seconds(failures, machine.current_machine.random())
+            (self._reconnect_backoff or RECONNECT_BACKOFF).delay_seconds(
+                failures, machine.current_machine.random()
+            )
         )
         await self._wait_for_connect_request()
 

@@ -9,11 +9,11 @@ from raylite.policies.metrics import HOST_ACTOR_DATABASE_LABEL_VALUE
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of_actor
 
-Metric = tuple[str, float, dict[str, str]]
+MetricSample = tuple[str, float, dict[str, str]]
 """One sample of a metric: its name, value and tags. A metric always has the same tag names."""
 
 
-def actor_metrics(status: ActorStatus, responder: QueryResponder) -> Iterator[Metric]:
+def collect_actor_metrics(status: ActorStatus, responder: QueryResponder) -> Iterator[MetricSample]:
     """Yield all metrics of an actor. Their number does not grow with the databases that a host actor runs."""
     tags = {"actor": status.actor, "region": status.region, "role": status.role}
     yield "raylite_problems", len(status.problems), tags

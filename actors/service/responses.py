@@ -15,14 +15,14 @@ from raylite.actors.ports.client import QueryOutcome
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, PartlyApplied
-from raylite.policies.lru import SqlCache
+from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.query import Answer, Failure, Query, error_to_failure
 from raylite.policies.read_counts import (
     FIRST_LATENCY_BUCKET_LOG2_SECONDS,
     KEY_FOR_STATEMENTS_OVER_LIMIT,
     InProcessReadCounts,
 )
-from raylite.policies.sql.fingerprints import without_literals
+from raylite.policies.sql.fingerprints import replace_literals_with_placeholders
 from raylite.policies.status import StatementTotals, Work
 
 _LATENCY_BUCKETS_LOG2_SECONDS: Final = range(FIRST_LATENCY_BUCKET_LOG2_SECONDS, 7)
@@ -47,7 +47,9 @@ class QueryResponder:
         self.overall_query_statistics = Work()
         self._latency_histogram: Counter[int] = Counter()
         self.statistics_by_statement: dict[str, StatementTotals] = {}
-        self._statement_statistics_cache: SqlCache[StatementTotals] = SqlCache(limits.SQL_CACHE_ENTRIES)
+        self._statement_statistics_cache: BoundedStringKeyCache[StatementTotals] = BoundedStringKeyCache(
+            limits.SQL_CACHE_ENTRIES
+        )
         self._max_tracked_statements = limits.MAX_STATEMENTS_IN_STATS
         self._host_actor_responder: QueryResponder | None = None
 
@@ -57,7 +59,7 @@ class QueryResponder:
         A host actor runs many databases, so each tracks only `MAX_TRACKED_STATEMENTS_WHEN_HOSTED` statements.
         """
         self._host_actor_responder, self._max_tracked_statements = host, MAX_TRACKED_STATEMENTS_WHEN_HOSTED
-        self._statement_statistics_cache = SqlCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
+        self._statement_statistics_cache = BoundedStringKeyCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
 
     def build_response(
         self, query: Query, execution: QueryOutcome, mark: Bookmark, began: float, ran: float | None = None
@@ -97,9 +99,9 @@ class QueryResponder:
         now = boottime()
         seconds = max(now - began, 1e-6)
         quorum_seconds = now - ran if execution.wrote and ran is not None else None
-        self._count_success(seconds, quorum_seconds)
+        self._record_successful_query(seconds, quorum_seconds)
         if host is not None:
-            host._count_success(seconds, quorum_seconds)
+            host._record_successful_query(seconds, quorum_seconds)
         return Answer(
             execution.results,
             str(mark),
@@ -143,7 +145,7 @@ class QueryResponder:
         if self._host_actor_responder is not None:
             self._host_actor_responder.overall_query_statistics.rows_read += rows_read
 
-    def _count_success(self, seconds: float, quorum_seconds: float | None) -> None:
+    def _record_successful_query(self, seconds: float, quorum_seconds: float | None) -> None:
         work = self.overall_query_statistics
         if quorum_seconds is not None:
             work.writes += 1
@@ -154,7 +156,7 @@ class QueryResponder:
 
     def _get_or_add_statement_statistics(self, sql: str) -> StatementTotals:
         """Return a SQL statement's statistics after a cache miss. Create them if the statement is new."""
-        text = without_literals(sql.strip()[: limits.MAX_SQL_CHARACTERS_IN_STATS])
+        text = replace_literals_with_placeholders(sql.strip()[: limits.MAX_SQL_CHARACTERS_IN_STATS])
         if (
             text not in self.statistics_by_statement
             and len(self.statistics_by_statement) >= self._max_tracked_statements
@@ -171,12 +173,12 @@ class QueryResponder:
 
     def build_failure_response(self, error: Error, mark: str = "") -> Failure:
         """Add a failed or rejected query to the statistics, and return its error response."""
-        self._count_failure(error)
+        self._record_failed_query(error)
         if self._host_actor_responder is not None:
-            self._host_actor_responder._count_failure(error)
+            self._host_actor_responder._record_failed_query(error)
         return error_to_failure(error, mark)
 
-    def _count_failure(self, error: Error) -> None:
+    def _record_failed_query(self, error: Error) -> None:
         if isinstance(error, Invalid | PartlyApplied):
             self.overall_query_statistics.queries += 1
             self.overall_query_statistics.errors += 1

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from raylite.actors.platform import log
-from raylite.actors.platform.cancellation import cancel
+from raylite.actors.platform.cancellation import cancel_query_by_number
 from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.ports.cluster import ActorEnvironment
-from raylite.actors.service.metrics import Metric, actor_metrics
+from raylite.actors.service.metrics import MetricSample, collect_actor_metrics
 from raylite.actors.service.responses import QueryResponder
 from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 from raylite.actors.stream.connection import (
@@ -23,7 +23,7 @@ from raylite.actors.stream.connection import (
     WriteBatcher,
     stopped_before_reply_error,
 )
-from raylite.actors.stream.group import LocalActor
+from raylite.actors.stream.group import LocalActorConnectionContext
 from raylite.actors.stream.handshake import (
     ACTOR_STOPPED_REASON,
     Endpoint,
@@ -41,7 +41,7 @@ from raylite.policies.query import Failure, Query, error_to_failure
 from raylite.policies.status import ActorStatus, QueryInFlight, StatementTotals
 from raylite.policies.system import Settings, database_of_actor
 
-SpawnTask = Callable[[Coroutine[object, object, None]], object]
+SpawnTaskCallback = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""
 _LOOP_ITERATIONS_TO_SEND_REJECTIONS: Final = 2
 """Event loop iterations that `ActorService.stop` waits, so that rejected requests' errors reach their connections."""
@@ -74,11 +74,13 @@ class ActorService:
         self.name, self.region, self.settings, self.environment = name, region, settings, environment
         self.runs_in_host_actor, self.is_fenced = host is not None, False
         self.query_responder = QueryResponder(name, region, primary=primary)
-        self.identity = Identity(name, region, settings.key)
+        self.identity = Identity(name, region, settings.connection_auth_key)
         self.simulated_region_delay = simulated_region_delay(settings)
         environment.start_logging_to_file(self.data_subdirectory("logs"), name)
-        self._connection_context = LocalActor(self.identity, self.handle_request, environment.crash)
-        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._local_identity_and_handlers = LocalActorConnectionContext(
+            self.identity, self.handle_request, environment.crash_and_restart_actor
+        )
+        self._background_tasks: dict[asyncio.Task[Any], None] = {}
         self._is_stopping = self._has_stopped = self._has_last_dial_failed = False
         if host is None:
             loop = asyncio.get_running_loop()
@@ -86,31 +88,31 @@ class ActorService:
             self.write_batcher: WriteBatcher = WriteBatcher(loop)
             self._socket_pool: MultiplexedSocketPool = MultiplexedSocketPool(
                 self.identity,
-                environment.peers.endpoint,
+                environment.actor_client.endpoint,
                 self.write_batcher,
                 tls=self.tls,
                 distance=self.simulated_region_delay,
             )
-            self._server: asyncio.Task[Server] = loop.create_task(self._listen())
-            self._server.add_done_callback(self._on_task_done)
+            self._socket_server_task: asyncio.Task[Server] = loop.create_task(self._listen())
+            self._socket_server_task.add_done_callback(self._on_task_done)
             self.spawn(self._report_metrics_periodically())
         else:
-            self.tls, self.write_batcher, self._socket_pool, self._server = (
+            self.tls, self.write_batcher, self._socket_pool, self._socket_server_task = (
                 host.tls,
                 host.write_batcher,
                 host._socket_pool,
-                host._server,
+                host._socket_server_task,
             )
 
     def __repr__(self) -> str:
         return f"{self.name} ({self.region})"
 
-    async def up(self) -> None:
+    async def wait_until_started(self) -> None:
         """Return when the actor accepts calls."""
 
     async def endpoint(self) -> Endpoint:
         """Return where the actor listens. A hosted primary or replica has the address of its host actor."""
-        own = (await asyncio.shield(self._server)).endpoint
+        own = (await asyncio.shield(self._socket_server_task)).endpoint
         if not self.runs_in_host_actor:
             return own
         return Endpoint(own.host, own.port, self.name, own.region, host_actor=own.actor)
@@ -120,18 +122,21 @@ class ActorService:
 
         A primary or replica inside a host actor has no port of its own, and so returns no messages.
         """
-        server = self._server
+        server = self._socket_server_task
         if self.runs_in_host_actor or not server.done() or server.cancelled() or server.exception():
             return ()
         return server.result().listen_error_messages
 
     def data_subdirectory(self, directory: str) -> Path:
         """Return the path of a subdirectory of this node's data directory."""
-        return node_data_directory(self.settings.data_dir, self.settings.virtual) / directory
+        return node_data_directory(self.settings.data_dir, self.settings.simulated_region_names) / directory
 
     async def leave(self) -> None:
-        """Terminate the actor without a restart. `ActorEnvironment.request_exit` calls this as an actor method."""
-        self.environment.exit()
+        """Terminate the actor without a restart.
+
+        `ActorEnvironment.request_actor_exit` calls this as an actor method.
+        """
+        self.environment.exit_actor_now()
 
     async def ask(self, encoded: bytes) -> bytes:
         """Handle one encoded request that came as a Ray call, not over a socket. Return the encoded response."""
@@ -144,7 +149,7 @@ class ActorService:
         except Error as error:
             answer = error_to_failure(error)
         except Exception as error:
-            self.environment.crash(error)  # A bug leaves the actor's state unknown.
+            self.environment.crash_and_restart_actor(error)  # A bug leaves the actor's state unknown.
             raise
         if self.is_fenced and not isinstance(answer, Failure):
             answer = error_to_failure(stopped_before_reply_error())
@@ -169,34 +174,36 @@ class ActorService:
         """
         if not self.is_fenced:
             shares = self.runs_in_host_actor or self.name.startswith(HOST_ACTOR_NAME_PREFIX)
-            connection = await (self._open_multiplexed_channel if shares else self._connect)(actor, handler)
+            connection = await (self._open_multiplexed_channel if shares else self._connect_to_actor)(
+                actor, handler
+            )
             if not self.is_fenced:
                 return connection
             connection.close()
         raise Unreachable(actor, f"the caller, {self.name}, has stopped")
 
-    async def _connect(self, actor: str, handler: RequestHandler) -> Connection:
+    async def _connect_to_actor(self, actor: str, handler: RequestHandler) -> Connection:
         return await connect(
             self.identity,
-            await self.environment.peers.endpoint(actor),
+            await self.environment.actor_client.endpoint(actor),
             handler,
-            on_crash=self.environment.crash,
+            on_crash=self.environment.crash_and_restart_actor,
             tls=self.tls,
             distance=self.simulated_region_delay,
             write_batcher=self.write_batcher,
-            connections=self._connection_context.connections,
+            connections=self._local_identity_and_handlers.connections,
         )
 
     async def _open_multiplexed_channel(self, actor: str, handler: RequestHandler) -> Connection:
         process = actor
         if is_primary_or_replica(actor):  # a failed attempt may mean that it has moved
-            process = await self.environment.peers.locate_actor_process(
+            process = await self.environment.actor_client.locate_actor_process(
                 actor, refresh=self._has_last_dial_failed
             )
         self._has_last_dial_failed = True
         shared_socket = await self._socket_pool.socket_to_process(process)
         connection = await shared_socket.open_channel(
-            actor, replace(self._connection_context, handler=handler), Connection
+            actor, replace(self._local_identity_and_handlers, request_handler=handler), Connection
         )
         self._has_last_dial_failed = False
         return connection
@@ -216,19 +223,19 @@ class ActorService:
         """Return the actor's status."""
         return ActorStatus(self.name, "", self.region, os.getpid(), "")
 
-    async def insights(self) -> dict[str, StatementTotals]:
+    async def sql_statement_statistics(self) -> dict[str, StatementTotals]:
         """Return the statistics of each SQL statement that the actor has run since its process started."""
         return {**self.query_responder.statistics_by_statement}  # Ray pickles it on another thread
 
-    async def metrics(self) -> list[Metric]:
+    async def metrics(self) -> list[MetricSample]:
         """Return the actor's current metrics."""
-        return [*actor_metrics(await self.status(), self.query_responder)]
+        return [*collect_actor_metrics(await self.status(), self.query_responder)]
 
     def queries_in_progress(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress with their arrival times."""
         return ()
 
-    async def queries(self) -> list[QueryInFlight]:
+    async def list_running_queries(self) -> list[QueryInFlight]:
         """Return the queries in progress for `raylite queries`."""
         now = boottime()
         return [
@@ -236,9 +243,9 @@ class ActorService:
             for one, came in self.queries_in_progress()
         ]
 
-    async def cancel(self, number: int) -> None:
+    async def cancel_query(self, number: int) -> None:
         """Cancel the query with this number, even if it has not started. It fails with `Cancelled`."""
-        cancel(number)
+        cancel_query_by_number(number)
 
     async def _report_metrics_periodically(self) -> None:
         before = ActorStatus(self.name, "", self.region, 0, "")
@@ -246,24 +253,24 @@ class ActorService:
             await asyncio.sleep(limits.METRICS_SECONDS)
             now = await self.status()
             for event in log.status_change_events(before, now):
-                log.write_event(event)
-            for name, value, tags in actor_metrics(now, self.query_responder):
+                log.write_log_event(event)
+            for name, value, tags in collect_actor_metrics(now, self.query_responder):
                 self.environment.set_gauge(name, value, **tags)
             before = now
 
     def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Start a background task. If the task fails, the actor crashes."""
         task = asyncio.get_running_loop().create_task(work)
-        self._tasks[task] = None
+        self._background_tasks[task] = None
         task.add_done_callback(self._on_task_done)
         if self._is_stopping:  # it would run after the actor's files are closed
             task.cancel()
         return task
 
-    def crash_soon(self, error: Error) -> None:
+    def crash_after_short_delay(self, error: Error) -> None:
         """Crash after a short delay, so that pending responses are sent first."""
         asyncio.get_running_loop().call_later(
-            limits.STUCK_PROCESS_EXIT_GRACE_SECONDS, self.environment.crash, error
+            limits.STUCK_PROCESS_EXIT_GRACE_SECONDS, self.environment.crash_and_restart_actor, error
         )
 
     def fence(self) -> None:
@@ -273,7 +280,7 @@ class ActorService:
         still send requests on its open connections. It keeps its files and their locks until `stop`.
         """
         self.is_fenced = True
-        self._connection_context.connections.fence(self.name)
+        self._local_identity_and_handlers.connections.reject_incoming_requests(self.name)
 
     async def stop(self) -> None:
         """Stop the background tasks, then close all connections. Subclasses close their files afterwards.
@@ -282,27 +289,27 @@ class ActorService:
         """
         self.fence()
         self._is_stopping = True
-        tasks = [task for task in self._tasks if task is not asyncio.current_task()]
+        tasks = [task for task in self._background_tasks if task is not asyncio.current_task()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         for _ in range(_LOOP_ITERATIONS_TO_SEND_REJECTIONS):
             await asyncio.sleep(0)
         if not self.runs_in_host_actor:
-            await asyncio.wait([self._server])
-            if not self._server.cancelled() and self._server.exception() is None:
-                await self._server.result().stop()
+            await asyncio.wait([self._socket_server_task])
+            if not self._socket_server_task.cancelled() and self._socket_server_task.exception() is None:
+                await self._socket_server_task.result().stop()
             await self._socket_pool.stop()
-        await self._connection_context.connections.stop()
+        await self._local_identity_and_handlers.connections.stop()
         if not self._has_stopped:
             self._has_stopped = True
-            log.write_event(self._build_stop_log_event())
+            log.write_log_event(self._build_stop_log_event())
 
-    def _build_stop_log_event(self) -> log.Event:
+    def _build_stop_log_event(self) -> log.LogEvent:
         if not self.runs_in_host_actor:
-            return log.Event("state", "stopped")
+            return log.LogEvent("state", "stopped")
         # The log labels each line with the process's actor, which is the host.
-        return log.Event(
+        return log.LogEvent(
             "state", "stopped", self.name.partition(":")[0], self.region, database_of_actor(self.name)
         )
 
@@ -311,24 +318,24 @@ class ActorService:
             self.identity,
             self.handle_request,
             self.environment.node_address(),
-            on_crash=self.environment.crash,
+            on_crash=self.environment.crash_and_restart_actor,
             tls=self.tls,
             distance=self.simulated_region_delay,
             write_batcher=self.write_batcher,
-            connections=self._connection_context.connections,
+            connections=self._local_identity_and_handlers.connections,
             find_guest=self._find_hosted_connection_context,
             ports=parse_port_range(self.settings.config.actor_ports),
         )
 
-    def _find_hosted_connection_context(self, actor: str) -> LocalActor | None:
+    def _find_hosted_connection_context(self, actor: str) -> LocalActorConnectionContext | None:
         guest = self.find_hosted_actor(actor)
-        return None if guest is None else guest._connection_context
+        return None if guest is None else guest._local_identity_and_handlers
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.pop(task, None)
+        self._background_tasks.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            self.environment.crash(error)
+            self.environment.crash_and_restart_actor(error)
 
 
 def _first_statement_sql(query: Query) -> str:

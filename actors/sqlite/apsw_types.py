@@ -13,7 +13,7 @@ import apsw
 from raylite.policies.query import Value
 
 Row = tuple[Value, ...]
-ExecTrace = Callable[[apsw.Cursor, str, object], bool]
+ExecTraceCallback = Callable[[apsw.Cursor, str, object], bool]
 """Called with the cursor, SQL and bindings of a compiled statement before it runs. Returning False aborts it."""
 
 
@@ -32,7 +32,7 @@ class Cursor(Protocol):
 
     def __iter__(self) -> Iterator[Row]: ...
 
-    def set_exec_trace(self, callable: ExecTrace | None) -> None:
+    def set_exec_trace(self, callable: ExecTraceCallback | None) -> None:
         """Set the callback that runs before each statement."""
         ...
 
@@ -180,6 +180,6 @@ class Connection(Protocol):
         ...
 
 
-def typed_connection(connection: apsw.Connection) -> Connection:
+def cast_to_typed_connection(connection: apsw.Connection) -> Connection:
     """Return an APSW connection typed as `Connection`."""
     return connection

@@ -113,7 +113,7 @@ _ALWAYS_ALLOWED_ACTIONS: Final = frozenset(
     {apsw.SQLITE_READ, apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE}
 )
 _WRITE_ACTIONS: Final = frozenset({apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE})
-_SCHEMA_ACTIONS: Final = frozenset(
+_SCHEMA_CHANGE_ACTIONS: Final = frozenset(
     {
         apsw.SQLITE_CREATE_TABLE, apsw.SQLITE_CREATE_INDEX, apsw.SQLITE_CREATE_VIEW, apsw.SQLITE_CREATE_TRIGGER,
         apsw.SQLITE_CREATE_VTABLE, apsw.SQLITE_DROP_TABLE, apsw.SQLITE_DROP_INDEX, apsw.SQLITE_DROP_VIEW,
@@ -161,7 +161,7 @@ def is_vacuum(sql: str) -> bool:
     return _VACUUM_PATTERN.match(sql) is not None
 
 
-def changes_rows(sql: str) -> bool:
+def statement_may_change_rows(sql: str) -> bool:
     """Return whether a single statement may insert, update or delete rows."""
     return _ROW_CHANGE_PATTERN.match(sql) is not None
 
@@ -230,7 +230,7 @@ class Authorizer:
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_PRAGMA and (first or "").lower() == _CASE_SENSITIVE_LIKE_PRAGMA:
             return self._check_case_sensitive_like((second or "off").lower())
-        self.saw_schema_change = self.saw_schema_change or action in _SCHEMA_ACTIONS
+        self.saw_schema_change = self.saw_schema_change or action in _SCHEMA_CHANGE_ACTIONS
         if self.applies_d1_rules and action == apsw.SQLITE_FUNCTION:
             # No refusal is recorded, because SQLite's own error names the function and its offset.
             return apsw.SQLITE_OK if d1_rules.allows_function(second or "") else apsw.SQLITE_DENY
@@ -246,7 +246,7 @@ class Authorizer:
         self, action: int, first: str, second: str | None, database: str | None
     ) -> NotAllowed | None:
         if action in _TEMP_OBJECT_ACTIONS or (
-            database == "temp" and (action in _SCHEMA_ACTIONS or action == apsw.SQLITE_INSERT)
+            database == "temp" and (action in _SCHEMA_CHANGE_ACTIONS or action == apsw.SQLITE_INSERT)
         ):
             return NotAllowed("a temporary table, index, view or trigger", _TEMP_OBJECT_ADVICE)
         if action == apsw.SQLITE_FUNCTION:
@@ -333,7 +333,7 @@ def _check_d1_rules(action: int, first: str, second: str | None) -> NotAllowed |
             f"creating a virtual table with module {second!r} over HTTP", _D1_UNSUPPORTED_SQL_ADVICE
         )
     name = second if action == apsw.SQLITE_ALTER_TABLE else first
-    if action in _SCHEMA_ACTIONS and not d1_rules.allows_object_name(name or ""):
+    if action in _SCHEMA_CHANGE_ACTIONS and not d1_rules.allows_object_name(name or ""):
         return NotAllowed(f"using the reserved name {name!r} over HTTP", _D1_UNSUPPORTED_SQL_ADVICE)
     return None
 

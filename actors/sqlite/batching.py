@@ -14,7 +14,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.authorizer import Authorizer
 from raylite.actors.sqlite.errors import translate_error
-from raylite.actors.sqlite.size import DatabaseSize
+from raylite.actors.sqlite.size import DatabaseSizeTracker
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.policies.errors import Interrupted, StorageFull
@@ -25,20 +25,23 @@ class ResultBatchSink(Protocol):
     """Receives a result that exceeds one batch. All methods run on the statement's thread, and may raise `Error`."""
 
     @property
-    def has_started(self) -> bool:
-        """Whether `start` was called. If so, rows may have been sent, and the statement must not be run again."""
+    def has_opened_cursor(self) -> bool:
+        """Whether `open_with_first_batch` was called.
+
+        If so, rows may have been sent, and the statement must not be run again.
+        """
         ...
 
     def check_free_space(self, size_bytes: int) -> None:
         """Raise unless a batch of this size can be stored. The error is `StorageFull` if the disk is too full."""
 
-    def start(self, first: Rows) -> float | None:
+    def open_with_first_batch(self, first: Rows) -> float | None:
         """Open a server-side cursor for a result that has more rows than its first batch, `first`.
 
         Return the statement's new timeout in seconds, or None to keep the current one.
         """
 
-    def add(self, rows: list[Row], *, is_last: bool) -> None:
+    def store_next_batch(self, rows: list[Row], *, is_last: bool) -> None:
         """Store the next batch of result rows for the client to fetch."""
 
     def raise_if_closed(self) -> None:
@@ -60,7 +63,7 @@ class ResultBatcher:
         connection: Connection,
         authorizer: Authorizer,
         trace: QueryTracer,
-        size: DatabaseSize,
+        size: DatabaseSizeTracker,
     ) -> None:
         self._database_path, self._connection, self._authorizer = path, connection, authorizer
         self._query_tracer, self._database_size_tracker = trace, size
@@ -93,7 +96,7 @@ class ResultBatcher:
         except StorageFull as full:
             yield from self._yield_remaining_rows_unbatched(later, full)
         else:
-            self._start_cursor(self.sink, statement, run)
+            self._open_server_side_cursor(self.sink, statement, run)
             self._send_batches_to_sink(self.sink, later, max_rows, max_bytes)
 
     def _yield_remaining_rows_unbatched(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
@@ -108,7 +111,9 @@ class ResultBatcher:
                 raise full from None
             raise
 
-    def _start_cursor(self, sink: ResultBatchSink, statement: Statement, run: StatementRun) -> None:
+    def _open_server_side_cursor(
+        self, sink: ResultBatchSink, statement: Statement, run: StatementRun
+    ) -> None:
         if (
             self._authorizer.was_called_since_reset
         ):  # SQLite compiled the statement again, so the schema may have changed
@@ -117,7 +122,9 @@ class ResultBatcher:
             )
         first = StatementRun(run.compiled_statement, run.started_at, 0)
         first.rows, first.duration_seconds = run.rows, boottime() - run.started_at
-        seconds = sink.start(first.result(self._database_size_tracker.current_bytes()))
+        seconds = sink.open_with_first_batch(
+            first.build_result_rows(self._database_size_tracker.current_size_bytes())
+        )
         self._query_tracer.deadline.raise_if_cursor_closed = sink.raise_if_closed
         if seconds is not None:
             self._query_tracer.deadline.extend(seconds)
@@ -126,21 +133,21 @@ class ResultBatcher:
         self, sink: ResultBatchSink, rows: Iterator[Row], max_rows: int, max_bytes: int
     ) -> None:
         counted, batch = self._query_tracer.result_limits, list[Row]()
-        add_row = counted.add_row
+        count_row = counted.count_row_against_limits
         counted.rows = counted.used_bytes = 0
         try:
             for row in rows:
                 if counted.rows >= max_rows or counted.used_bytes >= max_bytes:
-                    self._query_tracer.deadline.check(boottime())
-                    sink.add(batch, is_last=False)
+                    self._query_tracer.deadline.raise_if_expired_or_interrupted(boottime())
+                    sink.store_next_batch(batch, is_last=False)
                     batch, counted.rows, counted.used_bytes = [], 0, 0
                 batch.append(row)
-                add_row(row)
+                count_row(row)
         except apsw.InterruptError:
             raise
         except apsw.Error as error:  # a replica would forward SQLite's own error, but rows may have been sent
             raise translate_error(error, self._database_path) from error
-        sink.add(batch, is_last=True)
+        sink.store_next_batch(batch, is_last=True)
 
     def _read_column_names(self, statement: Statement) -> tuple[str, ...]:
         """Compile the running statement a second time, and return the names of its columns."""

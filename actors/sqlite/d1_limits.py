@@ -14,7 +14,7 @@ from raylite.actors.sqlite.authorizer import (
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner
 from raylite.policies.query import Dialect
 
-_NULL_CONTEXT: Final = nullcontext()
+_NO_OP_CONTEXT_MANAGER: Final = nullcontext()
 
 
 class D1Limits:
@@ -25,37 +25,41 @@ class D1Limits:
     """
 
     def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSqlRunner) -> None:
-        self._connection, self._authorizer, self._internal_sql = connection, authorizer, internal
+        self._connection, self._authorizer, self._internal_sql_runner = connection, authorizer, internal
         self._original_sqlite_limits = {limit: connection.limit(limit) for limit in d1_rules.D1_SQLITE_LIMITS}
         self.last_query_dialect = Dialect.RAYLITE
 
-    def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
+    def enforce_for_dialect(self, dialect: Dialect) -> AbstractContextManager[None]:
         """Return a context manager that applies the limits and SQL rules of `dialect`: raylite or Cloudflare D1."""
         before, self.last_query_dialect = self.last_query_dialect, dialect
-        return _NULL_CONTEXT if dialect is Dialect.RAYLITE else self._enforce_d1(before)
+        return (
+            _NO_OP_CONTEXT_MANAGER
+            if dialect is Dialect.RAYLITE
+            else self._enforce_d1_limits_and_rules(before)
+        )
 
     @contextmanager
-    def _enforce_d1(self, before: Dialect) -> Generator[None]:
+    def _enforce_d1_limits_and_rules(self, before: Dialect) -> Generator[None]:
         if before is not Dialect.D1:
             # Cached statements were authorized under raylite's rules. This makes SQLite recompile them.
             self._connection.set_authorizer(self._authorizer)
         # Load the schema first: SQLite's limits also apply to it, and it may exceed D1's.
-        self._internal_sql.reload_schema_if_changed()
-        self._apply_limits(d1_rules.D1_SQLITE_LIMITS)
+        self._internal_sql_runner.reload_schema_if_changed()
+        self._set_sqlite_limits(d1_rules.D1_SQLITE_LIMITS)
         self._authorizer.applies_d1_rules = True
         try:
             yield
         finally:
             self._authorizer.applies_d1_rules = False
-            self._apply_limits(self._original_sqlite_limits)
+            self._set_sqlite_limits(self._original_sqlite_limits)
 
-    def set_suspended(self, *, is_suspended: bool) -> None:
+    def set_limits_suspended(self, *, is_suspended: bool) -> None:
         """Suspend or restore Cloudflare D1's SQL limits.
 
         A schema change needs them suspended, because SQLite parses the schema again, which may exceed them.
         """
-        self._apply_limits(self._original_sqlite_limits if is_suspended else d1_rules.D1_SQLITE_LIMITS)
+        self._set_sqlite_limits(self._original_sqlite_limits if is_suspended else d1_rules.D1_SQLITE_LIMITS)
 
-    def _apply_limits(self, given: dict[int, int]) -> None:
+    def _set_sqlite_limits(self, given: dict[int, int]) -> None:
         for limit, value in given.items():
             self._connection.limit(limit, value)

@@ -13,13 +13,13 @@ class D1MetadataTracker:
     """
 
     def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
-        self._connection, self._internal_sql = connection, internal
+        self._connection, self._internal_sql_runner = connection, internal
         self._page_size_bytes = internal.select_integer("PRAGMA page_size")
-        self._database_bytes = self._last_rowid = 0
+        self._last_database_size_bytes = self._last_rowid = 0
 
     def start_query(self) -> None:
         """Record the database's size and last rowid before a query's first statement, to detect changes later."""
-        self._database_bytes, self._last_rowid = (
+        self._last_database_size_bytes, self._last_rowid = (
             self._read_used_database_bytes(),
             self._connection.last_insert_rowid(),
         )
@@ -30,14 +30,14 @@ class D1MetadataTracker:
         `changes` is the number of rows that the statement changed.
         """
         if readonly:
-            return self._database_bytes, False
+            return self._last_database_size_bytes, False
         size, rowid = self._read_used_database_bytes(), self._connection.last_insert_rowid()
-        changed = changes != 0 or (size, rowid) != (self._database_bytes, self._last_rowid)
-        self._database_bytes, self._last_rowid = size, rowid
+        changed = changes != 0 or (size, rowid) != (self._last_database_size_bytes, self._last_rowid)
+        self._last_database_size_bytes, self._last_rowid = size, rowid
         return size, changed
 
     def _read_used_database_bytes(self) -> int:
         return (
-            self._internal_sql.select_integer(PAGE_COUNT_SQL)
-            - self._internal_sql.select_integer(FREELIST_COUNT_SQL)
+            self._internal_sql_runner.select_integer(PAGE_COUNT_SQL)
+            - self._internal_sql_runner.select_integer(FREELIST_COUNT_SQL)
         ) * self._page_size_bytes

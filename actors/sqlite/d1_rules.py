@@ -76,7 +76,7 @@ _ALTER_TABLE_FUNCTIONS: Final = frozenset(
     }
 )  # fmt: skip
 """The functions that SQLite calls for ALTER TABLE. SQLite does not let a user's SQL call them."""
-_VECTOR_FUNCTIONS: Final = frozenset(
+_VECTOR_SEARCH_FUNCTIONS: Final = frozenset(
     {
         "raylite_vector_candidates", "raylite_vector_changed", "raylite_vector_check", "raylite_vector_indexes",
         "raylite_vector_metric", "vec1_cos_distance", "vec1_from_json", "vec1_l2_distance", "vec1_to_json",
@@ -94,7 +94,7 @@ def allows_function(name: str) -> bool:
     return (
         name.lower() in _ALLOWED_FUNCTIONS
         or name in _ALTER_TABLE_FUNCTIONS
-        or name.lower() in _VECTOR_FUNCTIONS
+        or name.lower() in _VECTOR_SEARCH_FUNCTIONS
     )
 
 

@@ -19,7 +19,7 @@ _IMPORT_TIMEOUT_ADVICE: Final = "Import the data as several smaller SQL files."
 
 
 class QueryDeadline:
-    """The deadline of the query on one connection. Any thread may call `interrupt` and `expire`.
+    """The deadline of the query on one connection. Any thread may call `interrupt` and `interrupt_with_timeout`.
 
     Attributes:
         ends_at: The `boottime` at which the query times out. Infinite between queries.
@@ -41,7 +41,7 @@ class QueryDeadline:
         self.pause_under_memory_pressure: Callable[[], None] | None = None
 
     @property
-    def is_running(self) -> bool:
+    def is_query_running(self) -> bool:
         """Whether a query is being timed."""
         return self.ends_at < math.inf
 
@@ -59,14 +59,14 @@ class QueryDeadline:
         """Let the query run until `seconds` after its start."""
         self.ends_at = max(self.ends_at, self._started_at + seconds)
 
-    def check(self, now: float) -> None:
+    def raise_if_expired_or_interrupted(self, now: float) -> None:
         """Raise if the query has timed out, or was cancelled or interrupted. Called before each statement."""
         if self.interruption_error is not None:
             raise self.interruption_error
         if self._query_cancellation_id in cancelled_query_numbers:
             raise Cancelled("the query")
         if now > self.ends_at:
-            raise self._timeout_error()
+            raise self._build_timeout_error()
 
     def should_stop(self, now: float) -> bool:
         """Return whether the running statement must stop, and if so set `interruption_error`.
@@ -86,7 +86,7 @@ class QueryDeadline:
                 return True
         if now <= self.ends_at:
             return False
-        self.interruption_error = self._timeout_error()
+        self.interruption_error = self._build_timeout_error()
         return True
 
     def interrupt(self, error: Error) -> None:
@@ -94,16 +94,18 @@ class QueryDeadline:
         self.interruption_error = error
         self._connection.interrupt()
 
-    def expire(self) -> None:
+    def interrupt_with_timeout(self) -> None:
         """Interrupt the running statement with a timeout error."""
-        self.interrupt(self._timeout_error())
+        self.interrupt(self._build_timeout_error())
 
-    def _timeout_error(self) -> Error:
+    def _build_timeout_error(self) -> Error:
         took, allowed = boottime() - self._started_at, max(0.0, self.ends_at - self._started_at)
         advice = _QUERY_TIMEOUT_ADVICE if self.raise_if_import_aborted is None else _IMPORT_TIMEOUT_ADVICE
-        return timeout_error(took, allowed, advice)
+        return build_query_timeout_error(took, allowed, advice)
 
 
-def timeout_error(took: float, allowed: float, advice: str = _QUERY_TIMEOUT_ADVICE) -> LimitExceeded:
+def build_query_timeout_error(
+    took: float, allowed: float, advice: str = _QUERY_TIMEOUT_ADVICE
+) -> LimitExceeded:
     """Return the error for a statement that ran for `took` seconds with a timeout of `allowed` seconds."""
     return LimitExceeded("the statement's run time", round(took, 3), round(allowed, 3), "seconds", advice)

@@ -31,7 +31,7 @@ def digest_database_pages(
         frames, copied = connection.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_NOOP)
         frames = frames if frames > copied else 0
         salts = _read_wal_header(connection) if frames else b""
-        internal.execute_idempotent("BEGIN")
+        internal.execute_retrying_if_interrupted("BEGIN")
         try:
             pages = internal.select_integer(PAGE_COUNT_SQL)
             if connection.data_version() != version:  # the frame count is of another snapshot
@@ -41,7 +41,7 @@ def digest_database_pages(
             if not frames or _read_wal_header(connection) == salts:
                 return pages, found
         finally:
-            internal.execute_idempotent("ROLLBACK")
+            internal.execute_retrying_if_interrupted("ROLLBACK")
     raise Unreachable("cannot compute the database's digest", "the database changed during every attempt")
 
 

@@ -26,7 +26,12 @@ from typing import Final, NoReturn, Self, TypeVar
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Cursor, Row
-from raylite.actors.sqlite.authorizer import DDL_KEYWORDS, Authorizer, changes_rows, may_use_statement_cache
+from raylite.actors.sqlite.authorizer import (
+    DDL_KEYWORDS,
+    Authorizer,
+    may_use_statement_cache,
+    statement_may_change_rows,
+)
 from raylite.actors.sqlite.batching import ResultBatcher, ResultBatchSink
 from raylite.actors.sqlite.commits import CommitCallback, CommitNotifier
 from raylite.actors.sqlite.connection import (
@@ -58,8 +63,8 @@ from raylite.actors.sqlite.internal_sql import (
 )
 from raylite.actors.sqlite.point_statements import PointStatementDetector
 from raylite.actors.sqlite.pragmas import is_pragma_value_on
-from raylite.actors.sqlite.result_limits import ResultLimits
-from raylite.actors.sqlite.size import DatabaseSize
+from raylite.actors.sqlite.result_limits import ResultSizeLimiter
+from raylite.actors.sqlite.size import DatabaseSizeTracker
 from raylite.actors.sqlite.statement_run import StatementRun, flag_statements_that_changed_db
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.sqlite.undecoded_text import (
@@ -87,7 +92,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Dialect, Mode, Query, Statement
-from raylite.policies.sql.tokens import first_word, quote_identifier, statement_end
+from raylite.policies.sql.tokens import find_statement_end_offset, first_word, quote_identifier
 from raylite.policies.sql.validation import params_fit_statement_cache, validate_query
 
 _ERRORS_FORWARDED_TO_PRIMARY: Final = (StatementError, NotAllowed, Unreachable)
@@ -97,12 +102,12 @@ They may be due to the replica's stale or read-only file.
 """
 _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", *DDL_KEYWORDS))
 _STATEMENT_SEPARATOR_PATTERN: Final = re.compile(r"[ \t\r\n;]*")
-_CHECKPOINT_ATTEMPTS: Final = 3
-_NULL_CONTEXT: Final = contextlib.nullcontext()
+_MAX_CHECKPOINT_ATTEMPTS: Final = 3
+_NO_OP_CONTEXT_MANAGER: Final = contextlib.nullcontext()
 
-ExtensionFactories = Sequence[Callable[["Engine"], EngineExtension]]
+EngineExtensionFactories = Sequence[Callable[["Engine"], EngineExtension]]
 """The factories, usually classes, that create an engine's extensions, such as the change feed recorder."""
-TransactionCallback = Callable[[], None]
+WriteTransactionBody = Callable[[], None]
 """A function that writes through the engine's connection, inside a transaction that the engine has opened."""
 ExtensionT = TypeVar("ExtensionT", bound=EngineExtension)
 
@@ -118,7 +123,7 @@ class Engine:
         in_transaction: Whether an interactive transaction is open.
         is_on_event_loop: Whether the next query blocks an event loop.
         path: The database file.
-        connection, authorizer, internal_sql, tracer: The parts that extensions and jobs work with.
+        connection, authorizer, internal_sql_runner, query_tracer: The parts that extensions and jobs work with.
         cursor_without_exec_trace: Runs SQL that passes the authorizer, but not the tracer. It is replaced after an
             error.
         extension_handlers_by_sql: Statements that an extension carries out in place of SQLite, by their SQL. Each
@@ -131,7 +136,7 @@ class Engine:
         flags: int,
         on_commit: CommitCallback | None,
         config: Config,
-        extensions: ExtensionFactories,
+        extensions: EngineExtensionFactories,
         *,
         reader: bool,
         errors_are_final: bool = False,
@@ -144,12 +149,12 @@ class Engine:
         self._is_reader_on_primary = on_primary
         self.running_query: Query | None = None
         self.in_transaction = self.is_on_event_loop = False
-        self.extension_handlers_by_sql: dict[str, Callable[[Statement], TransactionCallback]] = {}
-        self._has_changed_pragmas = self._transaction_has_written = self._has_savepoint = (
+        self.extension_handlers_by_sql: dict[str, Callable[[Statement], WriteTransactionBody]] = {}
+        self._has_changed_pragmas = self._transaction_has_written = self._has_open_query_savepoint = (
             self._wrote_before_subtransaction
         ) = False
         self._last_rowid_before_transaction = self._last_rowid_before_subtransaction = 0
-        self._change_counters = (0, 0, 0)
+        self._last_rowid_and_change_counts = (0, 0, 0)
         self.authorizer = Authorizer()
         self._commit_notifier = CommitNotifier(on_commit)
         if not in_process:
@@ -159,9 +164,9 @@ class Engine:
         except (apsw.Error, MemoryError) as error:
             raise translate_error(error, path) from error
         try:
-            self.internal_sql = InternalSqlRunner(self.connection, self.authorizer)
-            self._point_statement_detector = PointStatementDetector(self.internal_sql)
-            self.tracer = QueryTracer(
+            self.internal_sql_runner = InternalSqlRunner(self.connection, self.authorizer)
+            self._point_statement_detector = PointStatementDetector(self.internal_sql_runner)
+            self.query_tracer = QueryTracer(
                 self.connection,
                 self.authorizer,
                 self._commit_notifier,
@@ -172,19 +177,24 @@ class Engine:
             )
             if not in_process:  # an in-process reader forwards queries that need them to its replica
                 register_sql_functions(self.connection)
-                self.connection.create_scalar_function("changes", self.tracer.sql_changes_function, 0)
+                self.connection.create_scalar_function("changes", self.query_tracer.sql_changes_function, 0)
             if on_primary:
-                self.connection.create_scalar_function("total_changes", lambda: self._change_counters[2], 0)
-            self._extensions = self.tracer.extensions = tuple(create(self) for create in extensions)
-            self._cursor, self.cursor_without_exec_trace = self._new_cursor(), self.connection.cursor()
+                self.connection.create_scalar_function(
+                    "total_changes", lambda: self._last_rowid_and_change_counts[2], 0
+                )
+            self._extensions = self.query_tracer.extensions = tuple(create(self) for create in extensions)
+            self._traced_cursor, self.cursor_without_exec_trace = (
+                self._create_traced_cursor(),
+                self.connection.cursor(),
+            )
             self._configure_connection()
             for extension in self._extensions:
-                extension.on_open()
+                extension.on_database_opened()
             self._result_batcher = ResultBatcher(
-                path, self.connection, self.authorizer, self.tracer, self._size
+                path, self.connection, self.authorizer, self.query_tracer, self._size
             )
-            self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal_sql)
-            self._d1_metadata_tracker = D1MetadataTracker(self.connection, self.internal_sql)
+            self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal_sql_runner)
+            self._d1_metadata_tracker = D1MetadataTracker(self.connection, self.internal_sql_runner)
         except (apsw.Error, MemoryError) as error:
             self.connection.close(True)  # the error's traceback would keep the file open
             raise translate_error(error, path) from error
@@ -195,7 +205,7 @@ class Engine:
         path: str,
         on_commit: CommitCallback | None = None,
         config: Config = DEFAULT_CONFIG,
-        extensions: ExtensionFactories = (),
+        extensions: EngineExtensionFactories = (),
         *,
         statements: int = STATEMENT_CACHE_SIZE,
     ) -> Self:
@@ -218,7 +228,7 @@ class Engine:
 
     @classmethod
     def open_replica_reader(
-        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
+        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: EngineExtensionFactories = ()
     ) -> Self:
         """Open a read-only connection to a replica's file.
 
@@ -228,7 +238,7 @@ class Engine:
 
     @classmethod
     def open_primary_reader(
-        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
+        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: EngineExtensionFactories = ()
     ) -> Self:
         """Open a read-only connection to the primary's file.
 
@@ -240,7 +250,7 @@ class Engine:
 
     @classmethod
     def open_reader_in_client_process(
-        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
+        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: EngineExtensionFactories = ()
     ) -> Self:
         """Open a read-only connection to a replica's file from a client application's own process.
 
@@ -250,7 +260,7 @@ class Engine:
 
     @classmethod
     def open_immutable_reader(
-        cls, path: Path, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
+        cls, path: Path, config: Config = DEFAULT_CONFIG, extensions: EngineExtensionFactories = ()
     ) -> Self:
         """Open a read-only connection to a database file that never changes, without a WAL or locks.
 
@@ -285,7 +295,7 @@ class Engine:
             validate_query(query)
         except Invalid as error:
             return ExecutionResult([], False, error)
-        trace, problem = self.tracer, None
+        trace, problem = self.query_tracer, None
         if query.only_reads:
             refusal = StatementError(
                 "attempt to write, but this client has read-only access to the database",
@@ -300,32 +310,38 @@ class Engine:
             if query.dialect is Dialect.RAYLITE is self._d1_limits.last_query_dialect:
                 self._run_query(query)
             else:
-                with self._d1_limits.enforce(query.dialect):
+                with self._d1_limits.enforce_for_dialect(query.dialect):
                     self._run_query(query)
         except QUERY_ERRORS as caught:
             if self._commit_notifier.is_commit_callback_unfinished:
                 raise
-            problem = self._handle_failure(caught)
+            problem = self._handle_query_failure(caught)
         trace.end_query()
         self._result_batcher.sink = None
         if trace.needs_writer and query.only_reads and self._is_reader_on_primary:
             trace.needs_writer, problem = False, refusal
-        if trace.wrote and not self.in_transaction and not (problem and query.transaction):
+        if trace.has_query_written and not self.in_transaction and not (problem and query.transaction):
             self.save_change_counters_for_readers()
         self._has_changed_pragmas = self._has_changed_pragmas or self.authorizer.saw_pragma_setting
-        self._transaction_has_written = self.in_transaction and (self._transaction_has_written or trace.wrote)
+        self._transaction_has_written = self.in_transaction and (
+            self._transaction_has_written or trace.has_query_written
+        )
         if self._has_changed_pragmas and not self.in_transaction:
-            self.internal_sql.reset_pragmas()
+            self.internal_sql_runner.reset_pragmas()
             self._has_changed_pragmas = False
         if trace.needs_writer or trace.sql_over_time_budget:
             self._commit_notifier.deliver_deferred_commit(())
-            return ExecutionResult([], trace.wrote, None, trace.needs_writer, trace.sql_over_time_budget)
+            return ExecutionResult(
+                [], trace.has_query_written, None, trace.needs_writer, trace.sql_over_time_budget
+            )
         done, trace.finished_statements = (
             trace.finished_statements,
             [],
         )  # results may be large, so do not retain them
-        size = self._size.current_bytes()
-        execution = ExecutionResult([one.result(size) for one in done], trace.wrote, problem)
+        size = self._size.current_size_bytes()
+        execution = ExecutionResult(
+            [one.build_result_rows(size) for one in done], trace.has_query_written, problem
+        )
         self._commit_notifier.deliver_deferred_commit([execution])
         return execution
 
@@ -341,19 +357,19 @@ class Engine:
         if self._commit_notifier.has_undelivered_commit:
             raise GroupCommitRolledBack(None)
         finished: list[tuple[list[StatementRun], bool]] = []
-        committed, result_bytes, row_id = False, 0, self.tracer.last_row_id
+        committed, result_bytes, row_id = False, 0, self.query_tracer.last_row_id
         self._commit_notifier.defers_commit_callback = True
         try:
-            self._begin()
+            self._begin_transaction()
             for query in queries:
                 self.running_query = query
                 validate_query(query)
-                self.tracer.start_query(query.mode, seconds, query.number, recalls=query.recalls)
-                with self._d1_limits.enforce(query.dialect):
+                self.query_tracer.start_query(query.mode, seconds, query.number, recalls=query.recalls)
+                with self._d1_limits.enforce_for_dialect(query.dialect):
                     self._run_with_extension_write_hooks(query)
-                if self.tracer.wrote and self.has_deferred_foreign_key_violation:
+                if self.query_tracer.has_query_written and self.has_deferred_foreign_key_violation:
                     raise apsw.ConstraintError("a query in the group commit violates a deferred foreign key")
-                result_bytes += self.tracer.result_limits.used_bytes
+                result_bytes += self.query_tracer.result_limits.used_bytes
                 if result_bytes > limits.MAX_GROUP_COMMIT_RESULT_BYTES:
                     raise LimitExceeded(
                         "the total size of a group commit's results",
@@ -361,15 +377,15 @@ class Engine:
                         limits.MAX_GROUP_COMMIT_RESULT_BYTES,
                         "bytes",
                     )
-                finished.append((self.tracer.finished_statements, self.tracer.wrote))
+                finished.append((self.query_tracer.finished_statements, self.query_tracer.has_query_written))
             self._commit()
             committed = True
         except QUERY_ERRORS:
-            self.tracer.discard_current_statement()
+            self.query_tracer.discard_current_statement()
             self._clean_up_after_failure()
-        self.tracer.end_query()
+        self.query_tracer.end_query()
         cause, self.running_query = self.running_query if len(finished) < len(queries) else None, None
-        changed, size = self._commit_notifier.deliver_pending_commit(), self._size.current_bytes()
+        changed, size = self._commit_notifier.deliver_pending_commit(), self._size.current_size_bytes()
         if not (committed or changed):
             self._reset_after_rollback(row_id)
             self._commit_notifier.deliver_deferred_commit(())
@@ -379,7 +395,7 @@ class Engine:
         for done, wrote in finished:
             if changed:
                 flag_statements_that_changed_db(done)
-            executions.append(ExecutionResult([one.result(size) for one in done], wrote))
+            executions.append(ExecutionResult([one.build_result_rows(size) for one in done], wrote))
         self._commit_notifier.deliver_deferred_commit(executions)
         return executions
 
@@ -408,9 +424,9 @@ class Engine:
             self.in_transaction = False
             self._reset_after_rollback(self._last_rowid_before_transaction)
             if self.connection.in_transaction:
-                self.internal_sql.execute_idempotent("ROLLBACK")
+                self.internal_sql_runner.execute_retrying_if_interrupted("ROLLBACK")
             if self._has_changed_pragmas:
-                self.internal_sql.reset_pragmas()
+                self.internal_sql_runner.reset_pragmas()
             self._has_changed_pragmas = self._transaction_has_written = False
 
     def begin_subtransaction(self, query: Query) -> None:
@@ -425,9 +441,9 @@ class Engine:
             self._transaction_has_written,
             False,
         )
-        self._last_rowid_before_subtransaction = self.tracer.last_row_id
+        self._last_rowid_before_subtransaction = self.query_tracer.last_row_id
         try:
-            self.internal_sql.execute_idempotent(BEGIN_SUBTRANSACTION_SQL)
+            self.internal_sql_runner.execute_retrying_if_interrupted(BEGIN_SUBTRANSACTION_SQL)
         except QUERY_ERRORS as caught:
             self._roll_back_and_raise(caught)
 
@@ -441,11 +457,11 @@ class Engine:
             return
         try:
             if not keep:
-                self.internal_sql.execute_idempotent(ROLLBACK_SUBTRANSACTION_SQL)
+                self.internal_sql_runner.execute_retrying_if_interrupted(ROLLBACK_SUBTRANSACTION_SQL)
                 self._reset_after_rollback(self._last_rowid_before_subtransaction)
-            self.internal_sql.execute_idempotent(RELEASE_SUBTRANSACTION_SQL)
+            self.internal_sql_runner.execute_retrying_if_interrupted(RELEASE_SUBTRANSACTION_SQL)
             if self._has_changed_pragmas:
-                self.internal_sql.reset_pragmas()
+                self.internal_sql_runner.reset_pragmas()
                 set_foreign_key_enforcement(
                     self.connection, True
                 )  # the PRAGMA has no effect in a transaction
@@ -472,7 +488,7 @@ class Engine:
 
     def call_in_write_transaction(
         self,
-        job: TransactionCallback,
+        job: WriteTransactionBody,
         seconds: float,
         refusal: Error | None = None,
         poll: Callable[[], None] | None = None,
@@ -496,7 +512,7 @@ class Engine:
             return ExecutionResult([], False, self.undelivered_commit_error())
         if refusal is not None:
             return ExecutionResult([], False, refusal)
-        trace, problem = self.tracer, None
+        trace, problem = self.query_tracer, None
         trace.start_bulk_job(seconds, poll, keeps_results=keeps_results)
         try:
             self._call_in_transaction(job)
@@ -510,9 +526,9 @@ class Engine:
         if changed := self._commit_notifier.deliver_pending_commit():
             flag_statements_that_changed_db(done)
         if self.authorizer.saw_pragma_setting or not enforces_foreign_keys(self.connection):
-            self.internal_sql.reset_pragmas()
-        size = self._size.current_bytes()
-        return ExecutionResult([one.result(size) for one in done], changed, problem)
+            self.internal_sql_runner.reset_pragmas()
+        size = self._size.current_size_bytes()
+        return ExecutionResult([one.build_result_rows(size) for one in done], changed, problem)
 
     def run_statement(self, sql: str) -> None:
         """Run one client-supplied statement inside `call_in_write_transaction`, with all the checks of a query."""
@@ -525,7 +541,7 @@ class Engine:
         A function that is passed to `call_in_write_transaction` must run its own schema changes inside it.
         """
         watchers = [one for one in self._extensions if one.should_wrap_statement(sql)]
-        return self._wrap_in_extension_hooks(watchers, sql) if watchers else _NULL_CONTEXT
+        return self._wrap_in_extension_hooks(watchers, sql) if watchers else _NO_OP_CONTEXT_MANAGER
 
     @contextlib.contextmanager
     def observe_statement_compilation(
@@ -541,15 +557,15 @@ class Engine:
 
         def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             after_compile(cursor)
-            return self.tracer.before_statement(cursor, sql, bindings)
+            return self.query_tracer.before_statement(cursor, sql, bindings)
 
         self.connection.set_authorizer(authorize)
-        self._cursor.set_exec_trace(before_statement)
+        self._traced_cursor.set_exec_trace(before_statement)
         try:
             yield
         finally:
             self.connection.set_authorizer(self.authorizer)
-            self._cursor.set_exec_trace(self.tracer.before_statement)
+            self._traced_cursor.set_exec_trace(self.query_tracer.before_statement)
 
     def replace_database(
         self, source: apsw.Connection, on_progress: Callable[[int], None] = lambda pages: None
@@ -565,9 +581,9 @@ class Engine:
             overwrite_database(self.connection, source, on_progress, self._commit_notifier.on_commit_start)
             self._point_statement_detector.is_schema_version_current = False
             for extension in self._extensions:
-                extension.on_open()
+                extension.on_database_opened()
             # SQLite calls the WAL hook only after a statement succeeds.
-            self.internal_sql.execute_idempotent("SELECT 1")
+            self.internal_sql_runner.execute_retrying_if_interrupted("SELECT 1")
         except QUERY_ERRORS as caught:
             self._clean_up_after_failure()
             self._commit_notifier.deliver_pending_commit()
@@ -579,22 +595,22 @@ class Engine:
     # State and maintenance
 
     @property
-    def change_counters(self) -> tuple[int, int, int]:
+    def last_rowid_and_change_counts(self) -> tuple[int, int, int]:
         """The writer's `last_insert_rowid()`, `changes()` and `total_changes()` after its last write.
 
         Any thread may read this. It never reflects an open transaction.
         """
-        return self._change_counters
+        return self._last_rowid_and_change_counts
 
     def set_change_counters(self, counters: tuple[int, int, int]) -> None:
         """Make this reader report the writer's `last_insert_rowid()`, `changes()` and `total_changes()`.
 
         If a query carries its client session's own values, those take precedence.
         """
-        if counters is not self._change_counters:
-            self._change_counters = counters
-            self.tracer.rows_changed_by_last_write = counters[1]
-            self.tracer.last_row_id = counters[0]
+        if counters is not self._last_rowid_and_change_counts:
+            self._last_rowid_and_change_counts = counters
+            self.query_tracer.rows_changed_by_last_write = counters[1]
+            self.query_tracer.last_row_id = counters[0]
             self.connection.set_last_insert_rowid(counters[0])
             self._size.invalidate()
 
@@ -603,16 +619,16 @@ class Engine:
         # As in SQLite and D1, the rowid of an insert that failed later still counts.
         row_id = (
             self.connection.last_insert_rowid()
-            if self.tracer.session_last_rowid_and_changes is None
-            else self.tracer.last_row_id
+            if self.query_tracer.session_last_rowid_and_changes is None
+            else self.query_tracer.last_row_id
         )
-        counter = self.tracer.change_counter
-        self._change_counters = row_id, counter.changes(), counter.total_changes()
+        counter = self.query_tracer.change_counter
+        self._last_rowid_and_change_counts = row_id, counter.changes(), counter.total_changes()
 
     def interrupt(self) -> None:
         """Make the running query, if any, fail with `Interrupted`. Any thread may call this."""
         with contextlib.suppress(apsw.ConnectionClosedError):
-            self.tracer.deadline.interrupt(Interrupted("the query"))
+            self.query_tracer.deadline.interrupt(Interrupted("the query"))
 
     @property
     def query_times_out_at(self) -> float:
@@ -621,33 +637,35 @@ class Engine:
         It is infinite between queries, and while `on_commit` handles a commit, which can wait for the followers.
         """
         return (
-            math.inf if self._commit_notifier.is_commit_callback_unfinished else self.tracer.deadline.ends_at
+            math.inf
+            if self._commit_notifier.is_commit_callback_unfinished
+            else self.query_tracer.deadline.ends_at
         )
 
     def time_out_query(self) -> None:
         """Make the running statement time out at SQLite's next step. Any thread may call this."""
         with contextlib.suppress(apsw.ConnectionClosedError):
-            self.tracer.deadline.expire()
+            self.query_tracer.deadline.interrupt_with_timeout()
 
     def checkpoint_passive(self) -> tuple[int, int]:
         """Run a passive checkpoint. Return the frames in the WAL and how many of them are checkpointed."""
-        for _ in range(_CHECKPOINT_ATTEMPTS):
+        for _ in range(_MAX_CHECKPOINT_ATTEMPTS):
             frames, copied = self._checkpoint()
             if frames >= 0:
                 return frames, copied
             # SQLite opens the WAL on the first read.
-            self.internal_sql.select_integer("SELECT count(*) FROM sqlite_schema")
+            self.internal_sql_runner.select_integer("SELECT count(*) FROM sqlite_schema")
         raise Corrupt("the database file", self.path, "SQLite cannot find the database's WAL file")
 
     @property
     def deadline(self) -> QueryDeadline:
         """The deadline of the running query, through which any thread can pause or interrupt the query."""
-        return self.tracer.deadline
+        return self.query_tracer.deadline
 
     @property
-    def result_limits(self) -> ResultLimits:
+    def result_limits(self) -> ResultSizeLimiter:
         """The size of the running query's result so far, and its limits. Any thread may read this."""
-        return self.tracer.result_limits
+        return self.query_tracer.result_limits
 
     @property
     def commit_notifier(self) -> CommitNotifier:
@@ -672,17 +690,20 @@ class Engine:
     @property
     def last_known_database_bytes(self) -> int:
         """The size of the database after the last commit or query. Any thread may read this."""
-        return self._size.cached_bytes
+        return self._size.last_known_size_bytes
 
     @property
     def page_count(self) -> int:
         """The size of the database in pages."""
-        return self.internal_sql.select_integer("PRAGMA page_count")
+        return self.internal_sql_runner.select_integer("PRAGMA page_count")
 
     def integrity_check(self) -> list[str]:
         """Return the problems that `PRAGMA integrity_check` finds. This reads the whole database."""
         try:
-            found = [str(row[0]) for row in self.internal_sql.execute_idempotent("PRAGMA integrity_check")]
+            found = [
+                str(row[0])
+                for row in self.internal_sql_runner.execute_retrying_if_interrupted("PRAGMA integrity_check")
+            ]
         except (apsw.CorruptError, apsw.NotADBError) as error:
             return [str(error)]
         except apsw.Error as error:
@@ -692,7 +713,9 @@ class Engine:
     def compute_database_digest(self) -> tuple[int, str]:
         """Return the page count and a digest of all pages of one snapshot."""
         try:
-            return digest_database_pages(self.connection, self.internal_sql, self._size.page_bytes)
+            return digest_database_pages(
+                self.connection, self.internal_sql_runner, self._size.page_size_bytes
+            )
         except apsw.Error as error:
             raise translate_error(error, self.path) from error
 
@@ -708,13 +731,13 @@ class Engine:
 
     # The write transaction
 
-    def _begin(self) -> None:
-        self.internal_sql.execute(BEGIN_SQL)
+    def _begin_transaction(self) -> None:
+        self.internal_sql_runner.execute(BEGIN_SQL)
 
     def _commit(self) -> None:
         """Write the extensions' pending changes and commit. The caller then passes the commit to `on_commit`."""
         self._flush_extension_writes()
-        self.internal_sql.execute(COMMIT_SQL)
+        self.internal_sql_runner.execute(COMMIT_SQL)
 
     def _prepare_extensions_for_write(self) -> bool:
         """Tell each extension that a write may follow, and return whether any of them needs hooks around it."""
@@ -732,11 +755,11 @@ class Engine:
         for extension in self._extensions:
             extension.after_write()
 
-    def _call_in_transaction(self, job: TransactionCallback) -> None:
+    def _call_in_transaction(self, job: WriteTransactionBody) -> None:
         self._point_statement_detector.is_schema_version_current = False
         self._prepare_extensions_for_write()
         self._notify_transaction_start()
-        self._begin()
+        self._begin_transaction()
         job()
         self._commit()
 
@@ -744,18 +767,18 @@ class Engine:
     def _ensure_transaction(self, sql: str) -> Generator[None]:
         """Run the block in a transaction of its own, if none is open and the statement `sql` can write."""
         needs_transaction = not self.connection.in_transaction and first_word(sql) in _WRITE_KEYWORDS
-        before = len(self.tracer.finished_statements)
+        before = len(self.query_tracer.finished_statements)
         if needs_transaction:
-            self._begin()
+            self._begin_transaction()
         try:
             yield
             if needs_transaction:
                 self._commit()
         except QUERY_ERRORS:
-            del self.tracer.finished_statements[before:]  # they will be rolled back
+            del self.query_tracer.finished_statements[before:]  # they will be rolled back
             raise
         if needs_transaction and self._commit_notifier.deliver_pending_commit():
-            for run in self.tracer.finished_statements[before:]:
+            for run in self.query_tracer.finished_statements[before:]:
                 run.changed_database |= run.database_bytes_after is None  # D1 measures its own flag
 
     @contextlib.contextmanager
@@ -773,25 +796,28 @@ class Engine:
         for extension in self._extensions:
             extension.after_rollback()
         self._point_statement_detector.is_schema_version_current = False
-        for cursor in (self._cursor, self.cursor_without_exec_trace):
+        for cursor in (self._traced_cursor, self.cursor_without_exec_trace):
             cursor.close(True)
-        self._cursor, self.cursor_without_exec_trace = self._new_cursor(), self.connection.cursor()
+        self._traced_cursor, self.cursor_without_exec_trace = (
+            self._create_traced_cursor(),
+            self.connection.cursor(),
+        )
         is_there = self.connection.in_transaction
-        if self.in_transaction and (self.tracer.query_mode is Mode.COMMIT or not is_there):
+        if self.in_transaction and (self.query_tracer.query_mode is Mode.COMMIT or not is_there):
             self.roll_back()  # after some errors SQLite has already rolled back
-        elif self.in_transaction and self._has_savepoint:
-            self.internal_sql.execute_idempotent(ROLLBACK_TO_SAVEPOINT_SQL)
-            self.internal_sql.execute_idempotent(RELEASE_SAVEPOINT_SQL)
+        elif self.in_transaction and self._has_open_query_savepoint:
+            self.internal_sql_runner.execute_retrying_if_interrupted(ROLLBACK_TO_SAVEPOINT_SQL)
+            self.internal_sql_runner.execute_retrying_if_interrupted(RELEASE_SAVEPOINT_SQL)
         elif is_there and not self.in_transaction:
-            self.internal_sql.execute_idempotent("ROLLBACK")
-        self._has_savepoint = False
+            self.internal_sql_runner.execute_retrying_if_interrupted("ROLLBACK")
+        self._has_open_query_savepoint = False
         # SQLite calls the WAL hook only after a statement succeeds.
-        self.internal_sql.execute_idempotent("SELECT 1")
+        self.internal_sql_runner.execute_retrying_if_interrupted("SELECT 1")
 
     def _reset_after_rollback(self, row_id: int) -> None:
         """Restore `last_insert_rowid()` to `row_id` after a rollback, and mark the schema as possibly changed."""
         self._point_statement_detector.is_schema_version_current = False
-        self.tracer.last_row_id = row_id
+        self.query_tracer.last_row_id = row_id
         self.connection.set_last_insert_rowid(row_id)
 
     def _roll_back_and_raise(self, caught: Exception) -> NoReturn:
@@ -816,7 +842,7 @@ class Engine:
         elif query.mode is Mode.SCRIPT:
             self._run_script(query.statements[0].sql)
         elif query.mode is not Mode.RUN or query.statements[0].tables:
-            self._run_batch(query)
+            self._run_atomic_statement_batch(query)
         elif self._is_read_only:
             self._run_statements(query)
         elif query.statements[0].sql in self.extension_handlers_by_sql and query.dialect is Dialect.RAYLITE:
@@ -824,42 +850,42 @@ class Engine:
         else:
             self._run_with_extension_write_hooks(query)
 
-    def _run_batch(self, query: Query) -> None:
+    def _run_atomic_statement_batch(self, query: Query) -> None:
         if self._is_read_only:
-            self.internal_sql.execute("BEGIN")
+            self.internal_sql_runner.execute("BEGIN")
             self._run_statements(query)
-            self.internal_sql.execute(COMMIT_SQL)
+            self.internal_sql_runner.execute(COMMIT_SQL)
         else:
-            self._begin()
+            self._begin_transaction()
             self._run_with_extension_write_hooks(query)
             self._commit()
         if self._commit_notifier.deliver_pending_commit():
-            flag_statements_that_changed_db(self.tracer.finished_statements)
+            flag_statements_that_changed_db(self.query_tracer.finished_statements)
 
     def _run_statement_via_extension(self, statement: Statement) -> None:
         job = self.extension_handlers_by_sql[statement.sql](statement)
-        self.tracer.authorize_and_record_write()
+        self.query_tracer.authorize_and_record_write()
         self._call_in_transaction(job)
-        self.tracer.record_emulated_statement(statement.sql)
+        self.query_tracer.record_emulated_statement(statement.sql)
 
     def _run_in_interactive_transaction(self, query: Query) -> None:
         """Run the next query of an interactive transaction. The first query opens the transaction."""
         if not query.step:
-            self._last_rowid_before_transaction = self.tracer.last_row_id
-            self._begin()
+            self._last_rowid_before_transaction = self.query_tracer.last_row_id
+            self._begin_transaction()
             self.in_transaction = True
         if not self.in_transaction:
             raise TransactionLost(query.database, "the transaction had ended before this query arrived")
         if query.mode is Mode.ROLLBACK:
             self.roll_back()
         elif query.mode is Mode.COMMIT:
-            self.tracer.wrote = self._transaction_has_written
+            self.query_tracer.has_query_written = self._transaction_has_written
             self._commit()
             self.in_transaction = False
             self._commit_notifier.deliver_pending_commit()
         elif self._needs_savepoint(query):
-            self.internal_sql.execute(SAVEPOINT_SQL)
-            self._has_savepoint = True
+            self.internal_sql_runner.execute(SAVEPOINT_SQL)
+            self._has_open_query_savepoint = True
             enforced = enforces_foreign_keys(self.connection)
             try:
                 self._run_with_extension_write_hooks(query)
@@ -868,21 +894,21 @@ class Engine:
                     self.connection, enforced
                 )  # a savepoint does not restore settings
                 raise
-            self.internal_sql.execute(RELEASE_SAVEPOINT_SQL)
-            self._has_savepoint = False
+            self.internal_sql_runner.execute(RELEASE_SAVEPOINT_SQL)
+            self._has_open_query_savepoint = False
         else:
             self.authorizer.allows_savepoints = True
             self._run_with_extension_write_hooks(query)
-        flag_statements_that_changed_db(self.tracer.finished_statements)
+        flag_statements_that_changed_db(self.query_tracer.finished_statements)
 
     def _needs_savepoint(self, query: Query) -> bool:
         """Return whether the query needs a savepoint, because a failure could leave some of its changes.
 
         That is so with several statements, with OR FAIL, and if an extension can reject a statement that has run.
         """
-        if query.mode is not Mode.RUN or changes_rows(sql := query.statements[0].sql):
+        if query.mode is not Mode.RUN or statement_may_change_rows(sql := query.statements[0].sql):
             return True
-        return self.extension_hooks_for_statement(sql) is not _NULL_CONTEXT
+        return self.extension_hooks_for_statement(sql) is not _NO_OP_CONTEXT_MANAGER
 
     def _run_with_extension_write_hooks(self, query: Query) -> None:
         """Run a query's statements.
@@ -905,16 +931,16 @@ class Engine:
     def _run_statements(self, query: Query) -> None:
         """Run the query's statements in the open transaction, or in autocommit mode if there is none."""
         if query.dialect is Dialect.D1:
-            self.tracer.enable_d1_limits_and_metadata(self._d1_metadata_tracker, self._d1_limits)
+            self.query_tracer.enable_d1_limits_and_metadata(self._d1_metadata_tracker, self._d1_limits)
         if query.mode is Mode.MANY:
             self._run_for_each_parameter_row(query.statements[0])
-            self.tracer.parameter_row_number = 0  # a later failure is not caused by the last row
+            self.query_tracer.parameter_row_number = 0  # a later failure is not caused by the last row
             return
         for statement in query.statements:
             if statement.is_own:
-                self.tracer.result_limits.relax_limits_to_defaults()
+                self.query_tracer.result_limits.relax_limits_to_defaults()
             if statement.batch_bytes and query.mode is Mode.RUN:
-                self.tracer.first_row_batch_selector = partial(
+                self.query_tracer.first_row_batch_selector = partial(
                     self._result_batcher.yield_first_batch, statement
                 )
             try:
@@ -922,14 +948,14 @@ class Engine:
                     self._run_with_undecoded_text(statement)
                 elif statement.tables:
                     self._run_select_and_append_table_rows(statement)
-                elif not self.tracer.run_cached_statement(self.cursor_without_exec_trace, statement):
+                elif not self.query_tracer.run_cached_statement(self.cursor_without_exec_trace, statement):
                     self._run_uncached_statement(statement)
             except UnicodeDecodeError:
-                failed = self.tracer.current_statement
+                failed = self.query_tracer.current_statement
                 if query.dialect is not Dialect.D1 or failed is None or not can_be_subquery(statement.sql):
                     raise
-                self.tracer.result_limits.subtract_rows(failed.rows)
-                self.tracer.discard_current_statement()
+                self.query_tracer.result_limits.subtract_rows_from_totals(failed.rows)
+                self.query_tracer.discard_current_statement()
                 self._run_with_text_decoder(statement, decode_with_replacement)
 
     def _run_select_and_append_table_rows(self, statement: Statement) -> None:
@@ -946,18 +972,18 @@ class Engine:
                     f"SELECT * FROM {quote_identifier(table)}", can_cache=False
                 )
 
-        self.tracer.set_sql(statement.sql)
-        selected = self._cursor.execute(statement.sql, statement.params, can_cache=False)
-        self.tracer.collect_rows(chain.from_iterable(sources()))
-        self.tracer.finish_statement()
+        self.query_tracer.set_next_sql_text(statement.sql)
+        selected = self._traced_cursor.execute(statement.sql, statement.params, can_cache=False)
+        self.query_tracer.collect_rows(chain.from_iterable(sources()))
+        self.query_tracer.finish_statement()
 
     def _run_with_undecoded_text(self, statement: Statement) -> None:
         if can_be_subquery(statement.sql):
             self._run_with_text_decoder(statement, decode_as_latin1)
             return
-        self.tracer.first_row_batch_selector = None
+        self.query_tracer.first_row_batch_selector = None
         self._run_uncached_statement(statement)
-        run = self.tracer.finished_statements[-1]
+        run = self.query_tracer.finished_statements[-1]
         run.rows = [*map(reinterpret_row_text_as_latin1, run.rows)]
 
     def _run_with_text_decoder(self, statement: Statement, decode: TextDecoder) -> None:
@@ -965,14 +991,14 @@ class Engine:
 
         A wrapper query selects the values as blobs. The original is only compiled, so that it passes the usual checks.
         """
-        trace = self.tracer
+        trace = self.query_tracer
 
         def compile_only(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             return trace.before_statement(cursor, sql, bindings) and not cursor.has_vdbe
 
         if self._is_read_only:
-            self.internal_sql.reload_schema_if_changed()
-        trace.set_sql(statement.sql)
+            self.internal_sql_runner.reload_schema_if_changed()
+        trace.set_next_sql_text(statement.sql)
         probe = self.connection.cursor()
         probe.set_exec_trace(compile_only)
         try:
@@ -994,16 +1020,16 @@ class Engine:
 
     def _run_for_each_parameter_row(self, statement: Statement) -> None:
         """Run a statement with each parameter row. The single result has no rows and sums the changes."""
-        done = self.tracer.finished_statements
+        done = self.query_tracer.finished_statements
         for number, row in enumerate(statement.rows):
-            self.tracer.parameter_row_number = number + 1
+            self.query_tracer.parameter_row_number = number + 1
             one = Statement(statement.sql, row)
-            if not self.tracer.run_cached_statement(self.cursor_without_exec_trace, one):
+            if not self.query_tracer.run_cached_statement(self.cursor_without_exec_trace, one):
                 self._run_uncached_statement(one)
             done[0].rows.clear()
             if number:
-                done[0].add_counters(done.pop())
-            elif self.tracer.run_remaining_parameter_rows(self.cursor_without_exec_trace, statement):
+                done[0].add_duration_and_row_counts(done.pop())
+            elif self.query_tracer.run_remaining_parameter_rows(self.cursor_without_exec_trace, statement):
                 return
 
     def _run_uncached_statement(self, statement: Statement) -> None:
@@ -1019,22 +1045,25 @@ class Engine:
         self._point_statement_detector.is_schema_version_current = (
             False  # a schema change is never a cached statement
         )
-        self.tracer.set_sql(sql)
+        self.query_tracer.set_next_sql_text(sql)
         compiled = may_use_statement_cache(sql)
         if self._is_read_only and not compiled:  # a PRAGMA, maybe
-            self.internal_sql.reload_schema_if_changed()
-        kept, before = compiled and params_fit_statement_cache(params), len(self.tracer.finished_statements)
+            self.internal_sql_runner.reload_schema_if_changed()
+        kept, before = (
+            compiled and params_fit_statement_cache(params),
+            len(self.query_tracer.finished_statements),
+        )
         self.authorizer.foreign_keys_pragma_value = None
-        self.tracer.collect_rows(self._cursor.execute(sql, params, can_cache=kept))
+        self.query_tracer.collect_rows(self._traced_cursor.execute(sql, params, can_cache=kept))
         if self.in_transaction:
             self._apply_foreign_keys_pragma()
         # A comment that follows the statement has ended it already.
-        if self.tracer.has_current_statement or len(self.tracer.finished_statements) == before:
-            self.tracer.finish_statement()
+        if self.query_tracer.has_current_statement or len(self.query_tracer.finished_statements) == before:
+            self.query_tracer.finish_statement()
         if compiled:
-            self.tracer.refresh_result_column_names(statement)
+            self.query_tracer.refresh_result_column_names(statement)
         if kept:
-            self.tracer.cache_last_statement()
+            self.query_tracer.cache_last_statement()
 
     def _apply_foreign_keys_pragma(self) -> None:
         """Switch foreign keys on or off if the last statement set `PRAGMA foreign_keys`.
@@ -1045,7 +1074,9 @@ class Engine:
         value = self.authorizer.foreign_keys_pragma_value
         if value is None or is_pragma_value_on(value) == enforces_foreign_keys(self.connection):
             return
-        if not is_pragma_value_on(value) and (self._transaction_has_written or self.tracer.wrote):
+        if not is_pragma_value_on(value) and (
+            self._transaction_has_written or self.query_tracer.has_query_written
+        ):
             raise NotAllowed(
                 "PRAGMA foreign_keys=OFF after a write in the same transaction",
                 "Foreign keys are still on. Run the PRAGMA before the first write.",
@@ -1058,12 +1089,12 @@ class Engine:
             self._run_sql_without_parameters(script)
             return
         self._point_statement_detector.is_schema_version_current = False
-        self.tracer.set_sql(script)
+        self.query_tracer.set_next_sql_text(script)
         # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
         for sql in _split_script(script):
             self._notify_transaction_start()
             with (
-                self._ensure_transaction(sql) if is_recorded else _NULL_CONTEXT,
+                self._ensure_transaction(sql) if is_recorded else _NO_OP_CONTEXT_MANAGER,
                 self.extension_hooks_for_statement(sql),
             ):
                 self._run_on_traced_cursor(sql)
@@ -1071,46 +1102,52 @@ class Engine:
     def _run_sql_without_parameters(self, sql: str) -> None:
         """Run any number of statements without parameters."""
         self._point_statement_detector.is_schema_version_current = False
-        self.tracer.set_sql(sql)
+        self.query_tracer.set_next_sql_text(sql)
         self._run_on_traced_cursor(sql)
 
     def _run_on_traced_cursor(self, sql: str) -> None:
-        self.tracer.collect_rows(self._cursor.execute(sql, can_cache=False))
-        if self.tracer.has_current_statement:
-            self.tracer.finish_statement()
+        self.query_tracer.collect_rows(self._traced_cursor.execute(sql, can_cache=False))
+        if self.query_tracer.has_current_statement:
+            self.query_tracer.finish_statement()
 
     # Failures
 
-    def _handle_failure(self, caught: Exception) -> Error | None:
-        if self.tracer.query_mode is Mode.SCRIPT and self._is_next_statement_compile_error(caught):
-            self.tracer.finish_statement()
+    def _handle_query_failure(self, caught: Exception) -> Error | None:
+        if self.query_tracer.query_mode is Mode.SCRIPT and self._is_next_statement_compile_error(caught):
+            self.query_tracer.finish_statement()
         error, refusal = self._translate_error(caught), self.authorizer.last_refusal_error
-        if self.tracer.parameter_row_number and isinstance(error, StatementError | ParameterError):
-            error = type(error)(f"row {self.tracer.parameter_row_number}: {error.message}", *error.args[1:])
-        self.tracer.discard_current_statement()
+        if self.query_tracer.parameter_row_number and isinstance(error, StatementError | ParameterError):
+            error = type(error)(
+                f"row {self.query_tracer.parameter_row_number}: {error.message}", *error.args[1:]
+            )
+        self.query_tracer.discard_current_statement()
         self._clean_up_after_failure()
         may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(
             error, _ERRORS_FORWARDED_TO_PRIMARY
         )
         if self._is_read_only and not self._are_query_errors_final and may_succeed_on_writer:
-            self.tracer.needs_writer = True
+            self.query_tracer.needs_writer = True
         elif self._is_reader_on_primary and isinstance(caught, apsw.ReadOnlyError):
             # A function or virtual table can write from within a statement that SQLite reports as read-only.
-            self.tracer.needs_writer = True
+            self.query_tracer.needs_writer = True
         return self._error_after_partial_commit(refusal or error)
 
     def _translate_error(self, caught: Exception) -> Error:
         if isinstance(caught, apsw.InterruptError):
-            return self.tracer.deadline.interruption_error or Interrupted("the query")
+            return self.query_tracer.deadline.interruption_error or Interrupted("the query")
         return translate_error(caught, self.path)
 
     def _is_next_statement_compile_error(self, caught: Exception) -> bool:
         """Return whether the error came from compiling the script's next statement, by compiling it again."""
-        rest = self.tracer.remaining_sql()
-        if not self.tracer.has_current_statement or not isinstance(caught, apsw.Error) or not rest.strip():
+        rest = self.query_tracer.sql_after_current_statement()
+        if (
+            not self.query_tracer.has_current_statement
+            or not isinstance(caught, apsw.Error)
+            or not rest.strip()
+        ):
             return False
         cursor = self.connection.cursor()
-        cursor.set_exec_trace(_abort_statement)
+        cursor.set_exec_trace(_exec_trace_aborting_statement)
         try:
             cursor.execute(rest, can_cache=False)
         except apsw.Error as error:
@@ -1123,8 +1160,8 @@ class Engine:
         That is `error` if nothing was committed, and `PartlyApplied` if part of the query was. It is None if
         a batch raised only after its commit, so that the batch has in fact succeeded.
         """
-        done = self.tracer.finished_statements
-        if self.tracer.query_mode in (Mode.BATCH, Mode.MANY):
+        done = self.query_tracer.finished_statements
+        if self.query_tracer.query_mode in (Mode.BATCH, Mode.MANY):
             if self._commit_notifier.deliver_pending_commit():  # the error came after the commit
                 flag_statements_that_changed_db(done)
                 return None
@@ -1151,29 +1188,29 @@ class Engine:
     def _configure_connection(self) -> None:
         connection = self.connection
         connection.set_authorizer(self.authorizer)
-        self.internal_sql.execute_idempotent("PRAGMA synchronous=OFF")
+        self.internal_sql_runner.execute_retrying_if_interrupted("PRAGMA synchronous=OFF")
         # This clears the WAL hook, so it comes first.
-        self.internal_sql.execute_idempotent("PRAGMA wal_autocheckpoint=0")
+        self.internal_sql_runner.execute_retrying_if_interrupted("PRAGMA wal_autocheckpoint=0")
         connection.set_commit_hook(self._commit_notifier.on_commit_start)
         connection.set_wal_hook(self._commit_notifier.on_wal_commit)
-        mode = self.internal_sql.execute_idempotent("PRAGMA journal_mode")
+        mode = self.internal_sql_runner.execute_retrying_if_interrupted("PRAGMA journal_mode")
         if mode != [("wal",)] and not self._are_query_errors_final:
             connection.close(True)
             reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
             raise Corrupt("the database file", self.path, reason)
-        self._size = DatabaseSize(self.path, connection, self.internal_sql, self._is_read_only)
-        self.internal_sql.execute_idempotent(
-            f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_bytes}"
+        self._size = DatabaseSizeTracker(self.path, connection, self.internal_sql_runner, self._is_read_only)
+        self.internal_sql_runner.execute_retrying_if_interrupted(
+            f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_size_bytes}"
         )
         self._commit_notifier.on_wal_frame_count_changed = self._size.update_from_commit
 
-    def _new_cursor(self) -> Cursor:
+    def _create_traced_cursor(self) -> Cursor:
         cursor = self.connection.cursor()
-        cursor.set_exec_trace(self.tracer.before_statement)
+        cursor.set_exec_trace(self.query_tracer.before_statement)
         return cursor
 
 
-def _abort_statement(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
+def _exec_trace_aborting_statement(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
     return False
 
 
@@ -1181,7 +1218,9 @@ def _split_script(script: str) -> Iterator[str]:
     """Yield the statements of a script. Concatenating them gives back the exact script."""
     start = 0
     while start < len(script):
-        separators = _STATEMENT_SEPARATOR_PATTERN.match(script, statement_end(script, start) or len(script))
+        separators = _STATEMENT_SEPARATOR_PATTERN.match(
+            script, find_statement_end_offset(script, start) or len(script)
+        )
         assert separators is not None, "the pattern matches the empty string"
         yield script[start : separators.end()]
         start = separators.end()

@@ -19,7 +19,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 
-_CORRUPT_ERRORS: Final = (apsw.CorruptError, apsw.NotADBError)
+_DATABASE_CORRUPTION_ERRORS: Final = (apsw.CorruptError, apsw.NotADBError)
 _DISK_READ_ERROR_CODES: Final = frozenset(
     (
         apsw.SQLITE_IOERR_READ,
@@ -54,13 +54,13 @@ def translate_error(error: Exception, path: str) -> Error:
 
 
 def _translate_sqlite_error(error: apsw.Error, path: str) -> Error:
-    message, code = str(error), result_code(error)
+    message, code = str(error), sqlite_extended_result_code(error)
     if isinstance(error, apsw.ConstraintError):
         return ConstraintError(message, code, -1)
     if code == apsw.SQLITE_CORRUPT_VTAB:  # an FTS5 table's content was changed without its index
         message += ". A virtual table's index does not match its content, so rebuild the index"
         return StatementError(message, code, error_offset(error))
-    if isinstance(error, _CORRUPT_ERRORS) or code in _DISK_READ_ERROR_CODES:
+    if isinstance(error, _DATABASE_CORRUPTION_ERRORS) or code in _DISK_READ_ERROR_CODES:
         return Corrupt("the database file", path, message)
     if isinstance(error, apsw.NoMemError):
         return out_of_memory_error(heap_limit_bytes())
@@ -76,7 +76,7 @@ def _translate_sqlite_error(error: apsw.Error, path: str) -> Error:
     return StatementError(message, code, error_offset(error))
 
 
-def result_code(error: apsw.Error) -> int:
+def sqlite_extended_result_code(error: apsw.Error) -> int:
     """Return SQLite's extended result code, or SQLITE_ERROR for an error that APSW raised itself."""
     code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
     return code

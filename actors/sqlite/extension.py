@@ -23,7 +23,7 @@ class EngineExtension:
 
     needs_write_hooks = False
 
-    def on_open(self) -> None:
+    def on_database_opened(self) -> None:
         """Discard any cached state about the database, because it was just opened or replaced."""
 
     def before_write(self) -> None:
@@ -35,7 +35,7 @@ class EngineExtension:
         In a group commit, this is called for each client's transaction, although SQLite sees only one.
         """
 
-    def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
+    def on_statement_compiled(self, sql: str, cursor: apsw.Cursor) -> None:
         """Inspect a client's statement before it runs, if it changes the schema or names an internal object."""
 
     def should_wrap_statement(self, sql: str) -> bool:

@@ -17,7 +17,7 @@ from uuid import uuid4
 import apsw
 
 from raylite.actors.platform.machine import token_hex, wall_seconds
-from raylite.actors.sqlite.apsw_types import Connection, typed_connection
+from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.policies import limits
 
 _DJANGO_SCALAR_ARGUMENT_COUNTS: Final = {
@@ -47,7 +47,7 @@ _REGEX_GROUP_PATTERN: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(|(?P
 _INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 
 
-class _Variance:
+class _VarianceAggregate:
     """A variance or standard deviation, computed in one pass and in constant memory. NULLs are ignored.
 
     Args:
@@ -82,7 +82,7 @@ class _FoldingAggregate:
     """An aggregate that combines each value with the result so far. NULLs are ignored."""
 
     def __init__(self, fold: Callable[[Any, Any], Any]) -> None:
-        self._fold = fold
+        self._fold_function = fold
         self._result: Any = None
 
     def step(self, value: Any) -> None:
@@ -91,7 +91,7 @@ class _FoldingAggregate:
             self._result = (
                 value
                 if self._result is None
-                else _call_raising_sqlite_errors(self._fold, self._result, value)
+                else _call_raising_sqlite_errors(self._fold_function, self._result, value)
             )
 
     def final(self) -> Any:
@@ -125,12 +125,12 @@ def register_sql_functions(connection: Connection) -> None:
         connection.create_aggregate_function(name, partial(_FoldingAggregate, fold), 1)
     for name, root in (("var", False), ("stddev", True)):
         for end, sample in (("pop", False), ("samp", True)):
-            factory = partial(_Variance, sample=sample, root=root)
+            factory = partial(_VarianceAggregate, sample=sample, root=root)
             connection.create_aggregate_function(f"{name}_{end}", factory, 1)
 
 
 @cache
-def _django_functions() -> dict[str, Callable[..., Any]]:
+def _load_django_sql_functions() -> dict[str, Callable[..., Any]]:
     """Return the scalar functions that Django registers on a `sqlite3` connection, by name."""
     collector = _DjangoFunctionCollector()
     importlib.import_module("django.db.backends.sqlite3._functions").register(collector)
@@ -155,7 +155,7 @@ class _DjangoFunctionCollector:
 
     def execute(self, sql: str) -> Any:
         """Run the query with which Django asks which functions SQLite has."""
-        return typed_connection(apsw.Connection(":memory:")).execute(sql)
+        return cast_to_typed_connection(apsw.Connection(":memory:")).execute(sql)
 
 
 def _call_django_with_size_limit(name: str, *values: Any) -> Any:
@@ -168,7 +168,7 @@ def _call_django_with_size_limit(name: str, *values: Any) -> Any:
 
 
 def _call_django_function(name: str, *values: Any) -> Any:
-    return _django_functions()[name](*values)
+    return _load_django_sql_functions()[name](*values)
 
 
 def _regexp_matches(text: object, pattern: str | None) -> bool | None:

@@ -84,7 +84,7 @@ class InternalSqlRunner:
         finally:
             self._authorizer.is_bypassed = False
 
-    def execute_idempotent(self, sql: str) -> list[Row]:
+    def execute_retrying_if_interrupted(self, sql: str) -> list[Row]:
         """Run an idempotent statement, and retry it if an interrupt meant for a user's query stops it.
 
         It is also retried if another connection's statement has taken all of SQLite's heap for a moment.
@@ -110,15 +110,15 @@ class InternalSqlRunner:
 
     def reload_schema_if_changed(self) -> None:
         """Reload the schema if another connection changed it. Some PRAGMAs do not do this themselves."""
-        self.execute_idempotent(_RELOAD_SCHEMA_SQL)
+        self.execute_retrying_if_interrupted(_RELOAD_SCHEMA_SQL)
 
     def select_integer(self, sql: str) -> int:
         """Run a statement and return the single integer that it selects."""
-        value = self.execute_idempotent(sql)[0][0]
+        value = self.execute_retrying_if_interrupted(sql)[0][0]
         assert isinstance(value, int)
         return value
 
     def reset_pragmas(self) -> None:
         """Reset every setting that a user's PRAGMA can change."""
         for statement in RESET_PRAGMA_STATEMENTS:
-            self.execute_idempotent(statement)
+            self.execute_retrying_if_interrupted(statement)

@@ -15,20 +15,20 @@ import apsw
 from raylite.actors.sqlite.authorizer import may_use_statement_cache
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSqlRunner
 from raylite.policies import limits
-from raylite.policies.lru import SqlCache
+from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.query import Statement
 from raylite.policies.sql.validation import params_fit_statement_cache
 
 _UNBOUNDED_WORK_OPCODE_PATTERN: Final = re.compile(
     r"Next|Prev|Program|Func|Gosub|Yield|RowSet|Sorter|Ephemeral|Autoindex|^Count|^Clear|^V[A-Z]"
 )
-_MAX_INSPECTED_SQL_CHARACTERS: Final = 1000
+_MAX_SQL_CHARACTERS_TO_EXPLAIN: Final = 1000
 
 
-class _PlanKind(enum.Enum):
+class _QueryPlanKind(enum.Enum):
     NOT_YET_INSPECTED = enum.auto()
-    POINT_STATEMENT = enum.auto()
-    POSSIBLY_UNBOUNDED = enum.auto()
+    TOUCHES_FIXED_ROW_COUNT = enum.auto()
+    MAY_TOUCH_UNBOUNDED_ROWS = enum.auto()
 
 
 class PointStatementDetector:
@@ -41,8 +41,10 @@ class PointStatementDetector:
     """
 
     def __init__(self, internal: InternalSqlRunner) -> None:
-        self._internal_sql = internal
-        self._plan_kinds_by_sql: SqlCache[_PlanKind] = SqlCache(limits.SQL_CACHE_ENTRIES)
+        self._internal_sql_runner = internal
+        self._plan_kinds_by_sql: BoundedStringKeyCache[_QueryPlanKind] = BoundedStringKeyCache(
+            limits.SQL_CACHE_ENTRIES
+        )
         self._schema_version = -1
         self.is_schema_version_current = False
 
@@ -50,7 +52,7 @@ class PointStatementDetector:
         """Return whether the statement is known to touch only a fixed number of rows under the current schema."""
         if self._plan_kinds_by_sql.get(
             statement.sql
-        ) is not _PlanKind.POINT_STATEMENT or not params_fit_statement_cache(statement.params):
+        ) is not _QueryPlanKind.TOUCHES_FIXED_ROW_COUNT or not params_fit_statement_cache(statement.params):
             return False
         try:
             return not self._reset_if_schema_changed()
@@ -65,30 +67,33 @@ class PointStatementDetector:
         sql = statement.sql
         plan = self._plan_kinds_by_sql.get(sql)
         if plan is None:
-            if len(sql) <= _MAX_INSPECTED_SQL_CHARACTERS and may_use_statement_cache(sql):
-                self._plan_kinds_by_sql.put(sql, _PlanKind.NOT_YET_INSPECTED)
-        elif plan is _PlanKind.NOT_YET_INSPECTED:
+            if len(sql) <= _MAX_SQL_CHARACTERS_TO_EXPLAIN and may_use_statement_cache(sql):
+                self._plan_kinds_by_sql.put(sql, _QueryPlanKind.NOT_YET_INSPECTED)
+        elif plan is _QueryPlanKind.NOT_YET_INSPECTED:
             try:
                 self._reset_if_schema_changed()
-                opcodes = self._internal_sql.explain_opcodes(sql, statement.params)
+                opcodes = self._internal_sql_runner.explain_opcodes(sql, statement.params)
             except apsw.Error:
                 return
             except UnicodeDecodeError:  # EXPLAIN shows a blob literal as text
-                self._plan_kinds_by_sql.put(sql, _PlanKind.POSSIBLY_UNBOUNDED)
+                self._plan_kinds_by_sql.put(sql, _QueryPlanKind.MAY_TOUCH_UNBOUNDED_ROWS)
                 return
             self._plan_kinds_by_sql.put(
                 sql,
-                _PlanKind.POSSIBLY_UNBOUNDED
+                _QueryPlanKind.MAY_TOUCH_UNBOUNDED_ROWS
                 if any(map(_UNBOUNDED_WORK_OPCODE_PATTERN.search, opcodes))
-                else _PlanKind.POINT_STATEMENT,
+                else _QueryPlanKind.TOUCHES_FIXED_ROW_COUNT,
             )
 
     def _reset_if_schema_changed(self) -> bool:
         if self.is_schema_version_current:
             return False
-        version = self._internal_sql.select_integer(SCHEMA_VERSION_SQL)
+        version = self._internal_sql_runner.select_integer(SCHEMA_VERSION_SQL)
         self.is_schema_version_current = True
         if version == self._schema_version:
             return False
-        self._plan_kinds_by_sql, self._schema_version = SqlCache(limits.SQL_CACHE_ENTRIES), version
+        self._plan_kinds_by_sql, self._schema_version = (
+            BoundedStringKeyCache(limits.SQL_CACHE_ENTRIES),
+            version,
+        )
         return True

@@ -28,7 +28,7 @@ _WIDE_RESULT_COLUMN_THRESHOLD: Final = 32
 """The number of result columns above which the size limit of each value is lowered."""
 
 
-class ResultLimits:
+class ResultSizeLimiter:
     """Counts the results of the query on one connection, and stops the query when they exceed a limit.
 
     A running statement is interrupted rather than reset, because resetting it would commit what it wrote.
@@ -41,12 +41,12 @@ class ResultLimits:
     """
 
     def __init__(self, connection: Connection, deadline: QueryDeadline, config: Config) -> None:
-        self._connection, self._deadline, self._config = connection, deadline, config
+        self._connection, self._query_deadline, self._config = connection, deadline, config
         self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
         self.rows = self.used_bytes = self._column_name_bytes_per_row = 0
         self._applies_d1_limits = self.is_value_size_limit_lowered = False
 
-    def start(self) -> None:
+    def reset_for_new_query(self) -> None:
         """Reset the counts for a new query."""
         if self.is_value_size_limit_lowered:  # the previous query failed before it returned rows
             self.restore_value_size_limit()
@@ -70,11 +70,11 @@ class ResultLimits:
         rows = max(1, batch_bytes // _MIN_ESTIMATED_ROW_BYTES)
         return min(rows, self._max_rows), max(1, min(batch_bytes, self._max_bytes // 2))
 
-    def subtract_rows(self, rows: Iterable[Row]) -> None:
+    def subtract_rows_from_totals(self, rows: Iterable[Row]) -> None:
         """Subtract these rows from the result's row and byte counts, because their statement will be run again."""
         for row in rows:
             self.rows -= 1
-            self.used_bytes -= row_bytes(row) + self._column_name_bytes_per_row
+            self.used_bytes -= estimate_row_bytes(row) + self._column_name_bytes_per_row
 
     def relax_limits_to_defaults(self) -> None:
         """Increase the current query's row and byte limits to the defaults, if they are configured lower.
@@ -122,16 +122,16 @@ class ResultLimits:
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, min(most, limits.ROW_BYTES))
         self.used_bytes += names
         if self.used_bytes > self._max_bytes:
-            self._deadline.interrupt(self._too_large_error())
+            self._query_deadline.interrupt(self._too_large_error())
 
-    def add_row(self, row: Row) -> None:
+    def count_row_against_limits(self, row: Row) -> None:
         """Add a row to the result's row and byte counts. Interrupt the statement if either exceeds its limit."""
         self.rows += 1
-        self.used_bytes += row_bytes(row) + self._column_name_bytes_per_row
+        self.used_bytes += estimate_row_bytes(row) + self._column_name_bytes_per_row
         if self.used_bytes > self._max_bytes:
-            self._deadline.interrupt(self._too_large_error())
+            self._query_deadline.interrupt(self._too_large_error())
         elif self.rows > self._max_rows:
-            self._deadline.interrupt(
+            self._query_deadline.interrupt(
                 LimitExceeded("the result", self.rows, self._max_rows, "rows", _RESULT_LIMIT_ADVICE)
             )
 
@@ -144,7 +144,7 @@ class ResultLimits:
         return LimitExceeded("the result", self.used_bytes, self._max_bytes, "bytes", _RESULT_LIMIT_ADVICE)
 
 
-def row_bytes(row: Row) -> int:
+def estimate_row_bytes(row: Row) -> int:
     """Return an upper bound for the row's encoded size."""
     size = 5 + 9 * len(row)
     for value in row:

@@ -15,21 +15,21 @@ _WAL_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
 
 
-class DatabaseSize:
+class DatabaseSizeTracker:
     """The size of one database, cached to avoid a PRAGMA after every query.
 
     A writer updates it at each commit. A reader refreshes it after another connection has committed.
     """
 
     def __init__(self, path: str, connection: Connection, internal: InternalSqlRunner, reader: bool) -> None:
-        self._path, self._connection, self._internal_sql, self._is_read_connection = (
+        self._database_path, self._connection, self._internal_sql_runner, self._is_read_connection = (
             path,
             connection,
             internal,
             reader,
         )
-        self._wal_descriptor: int | None = None
-        self.page_bytes = internal.select_integer("PRAGMA page_size")
+        self._wal_file_descriptor: int | None = None
+        self.page_size_bytes = internal.select_integer("PRAGMA page_size")
         self._page_count = internal.select_integer(PAGE_COUNT_SQL)
         self._data_version = connection.data_version()
 
@@ -38,10 +38,10 @@ class DatabaseSize:
 
         This takes 1 us, whereas a PRAGMA takes 10 us.
         """
-        if self._wal_descriptor is None:
-            self._wal_descriptor = os.open(f"{self._path}-wal", os.O_RDONLY | os.O_CLOEXEC)
-        at = _WAL_HEADER_BYTES + (frames - 1) * (_FRAME_HEADER_BYTES + self.page_bytes) + 4
-        self._page_count = int.from_bytes(os.pread(self._wal_descriptor, 4, at), "big")
+        if self._wal_file_descriptor is None:
+            self._wal_file_descriptor = os.open(f"{self._database_path}-wal", os.O_RDONLY | os.O_CLOEXEC)
+        at = _WAL_HEADER_BYTES + (frames - 1) * (_FRAME_HEADER_BYTES + self.page_size_bytes) + 4
+        self._page_count = int.from_bytes(os.pread(self._wal_file_descriptor, 4, at), "big")
 
     def invalidate(self) -> None:
         """Mark the cached database size as stale, so that it is read again after the next query.
@@ -50,22 +50,22 @@ class DatabaseSize:
         """
         self._data_version = -1
 
-    def current_bytes(self) -> int:
+    def current_size_bytes(self) -> int:
         """Return the size in bytes as this connection sees it."""
         if self._is_read_connection and self._connection.data_version() != self._data_version:
             # The query has already succeeded, so a failure here only leaves the size stale.
             with contextlib.suppress(apsw.Error):
-                self._page_count = self._internal_sql.select_integer(PAGE_COUNT_SQL)
+                self._page_count = self._internal_sql_runner.select_integer(PAGE_COUNT_SQL)
                 self._data_version = self._connection.data_version()
-        return self._page_count * self.page_bytes
+        return self._page_count * self.page_size_bytes
 
     @property
-    def cached_bytes(self) -> int:
+    def last_known_size_bytes(self) -> int:
         """The size in bytes after the last commit or query. Any thread may read this."""
-        return self._page_count * self.page_bytes
+        return self._page_count * self.page_size_bytes
 
     def close(self) -> None:
         """Close the WAL file descriptor. Idempotent."""
-        if self._wal_descriptor is not None:
-            os.close(self._wal_descriptor)
-            self._wal_descriptor = None
+        if self._wal_file_descriptor is not None:
+            os.close(self._wal_file_descriptor)
+            self._wal_file_descriptor = None

@@ -12,7 +12,7 @@ import apsw
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
-from raylite.actors.sqlite.apsw_types import Connection, typed_connection
+from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -54,7 +54,7 @@ class Snapshot:
             most_wal_bytes: The size of the WAL at which a copy is aborted.
         """
         self.is_open = False
-        self._database_path, self._first_page, self._get_wal_bytes = database, first_page, wal_bytes
+        self._database_path, self._first_page_content, self._get_wal_bytes = database, first_page, wal_bytes
         self._max_wal_bytes = most_wal_bytes
         self._connection_lock = threading.Lock()  # never waited for
         self._is_connection_closed = False
@@ -65,7 +65,7 @@ class Snapshot:
         try:
             self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
             self._connection.set_busy_timeout(1000)
-            view = typed_connection(self._connection)
+            view = cast_to_typed_connection(self._connection)
             view.execute("BEGIN")
             self.size_bytes = PAGE_SIZE * _select_integer(view, "PRAGMA page_count")
         except apsw.Error as error:
@@ -73,7 +73,7 @@ class Snapshot:
             raise translate_error(error, str(database)) from error
         self.is_open = True
 
-    def copy(self, target: Path, on_progress: Callable[[int], None]) -> None:
+    def copy_to_file_and_close(self, target: Path, on_progress: Callable[[int], None]) -> None:
         """Copy the database to the file `target`, in rollback journal mode, and close the snapshot.
 
         This blocks, and uses bounded memory. `on_progress` receives the number of bytes copied so far, and
@@ -88,11 +88,11 @@ class Snapshot:
     def copy_byte_for_byte(self, target: Path) -> None:
         """Copy the database to `target` byte for byte, and close the snapshot. This blocks.
 
-        It raises the same errors as `copy`.
+        It raises the same errors as `copy_to_file_and_close`.
         """
-        assert self._first_page is not None, "a snapshot to be cloned is taken with page 1"
+        assert self._first_page_content is not None, "a snapshot to be cloned is taken with page 1"
         self._copy_pages_and_close(target, lambda _: None)
-        _write_at_offset(target, 0, self._first_page)
+        _write_at_offset(target, 0, self._first_page_content)
 
     def _copy_pages_and_close(self, target: Path, on_progress: Callable[[int], None]) -> None:
         closed = Unreachable(
@@ -173,7 +173,7 @@ class OpenSnapshots:
 
 def _back_up_to_file(source: apsw.Connection, target: Path, on_progress: Callable[[int], None]) -> None:
     connection = apsw.Connection(str(target))
-    view = typed_connection(connection)
+    view = cast_to_typed_connection(connection)
     try:
         view.execute("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA locking_mode=EXCLUSIVE")
         with connection.backup("main", source, "main") as backup:

@@ -24,7 +24,7 @@ class StatementRun:
         "duration_seconds",
         "last_row_id",
         "rows",
-        "scanned_rows",
+        "scanned_row_count",
         "started_at",
         "total_changed_rows",
     )  # fmt: skip
@@ -33,30 +33,30 @@ class StatementRun:
         self.compiled_statement, self.started_at, self.total_changed_rows = compiled, started, changes
         self.rows: list[Row] = []
         self.changed_database = False
-        self.scanned_rows = self.last_row_id = self.directly_changed_rows = 0
+        self.scanned_row_count = self.last_row_id = self.directly_changed_rows = 0
         self.database_bytes_after: int | None = None
         self.duration_seconds = 0.0
 
-    def add_counters(self, other: StatementRun) -> None:
+    def add_duration_and_row_counts(self, other: StatementRun) -> None:
         """Add the duration and row counts of another execution of the same statement to this one's."""
         self.duration_seconds += other.duration_seconds
         self.total_changed_rows += other.total_changed_rows
         self.directly_changed_rows += other.directly_changed_rows
-        self.scanned_rows += other.scanned_rows
+        self.scanned_row_count += other.scanned_row_count
         self.last_row_id, self.changed_database = (
             other.last_row_id,
             self.changed_database or other.changed_database,
         )
         self.database_bytes_after = other.database_bytes_after
 
-    def result(self, size_after: int) -> Rows:
+    def build_result_rows(self, size_after: int) -> Rows:
         """Return the statement's rows and metadata.
 
         `size_after` is reported as the database size, unless the size was measured right after this statement.
         """
         read, written = estimate_rows_read_and_written(
             self.compiled_statement,
-            self.scanned_rows,
+            self.scanned_row_count,
             len(self.rows),
             self.total_changed_rows,
             self.directly_changed_rows,

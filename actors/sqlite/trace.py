@@ -19,10 +19,10 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection, Cursor, Row
 from raylite.actors.sqlite.authorizer import (
     Authorizer,
-    changes_rows,
     creates_or_drops_trigger,
     is_vacuum,
     may_use_statement_cache,
+    statement_may_change_rows,
 )
 from raylite.actors.sqlite.commits import CommitNotifier
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
@@ -30,7 +30,7 @@ from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1MetadataTracker
 from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.extension import EngineExtension
-from raylite.actors.sqlite.result_limits import ResultLimits
+from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.sqlite.row_estimates import statement_reads_rows
 from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache
 from raylite.actors.sqlite.statement_run import StatementRun
@@ -121,15 +121,15 @@ class QueryTracer:
         self._is_read_connection, self._is_writer_in_other_process = reader, is_remote
         self.extensions: Sequence[EngineExtension] = ()
         self.deadline = QueryDeadline(connection)
-        self.result_limits = ResultLimits(connection, self.deadline, config)
+        self.result_limits = ResultSizeLimiter(connection, self.deadline, config)
         self._statement_cache = StatementCache(statements)
         self.rows_changed_by_last_write = 0
         self.change_counter: ChangeCounter = connection
         self._current_statement: StatementRun | None = None
-        self._scanned_rows = 0
+        self._scanned_row_count = 0
         self._time_budget_ends_at = math.inf
         self.sql_over_time_budget = ""
-        self._sql, self._sql_length = "", 0
+        self._current_sql_text, self._current_sql_characters = "", 0
         self.query_mode, self._is_script, self._is_running_bulk_job = Mode.RUN, False, False
         self._keeps_bulk_job_results = False
         self.bulk_job_statement_count = self.bulk_job_rows_scanned = self.statement_offset_in_sql = (
@@ -137,7 +137,7 @@ class QueryTracer:
         ) = 0
         self.session_last_rowid_and_changes: tuple[int, int] | None = None
         self.finished_statements: list[StatementRun] = []
-        self.wrote = self.needs_writer = False
+        self.has_query_written = self.needs_writer = False
         self._error_if_write_attempted: Error | None = None
         self._d1_metadata_tracker: D1MetadataTracker | None = None
         self._d1_limits: D1Limits | None = None
@@ -175,7 +175,7 @@ class QueryTracer:
             self._connection.set_last_insert_rowid(self.last_row_id)
         self.session_last_rowid_and_changes = recalls
         self._d1_metadata_tracker = self._d1_limits_suspended_for_ddl = self.first_row_batch_selector = None
-        self.result_limits.start()
+        self.result_limits.reset_for_new_query()
         authorizer = self._authorizer
         authorizer.allows_vacuum = authorizer.allows_savepoints = False
         authorizer.saw_pragma_setting = authorizer.saw_schema_change = authorizer.saw_writing_pragma = False
@@ -189,11 +189,11 @@ class QueryTracer:
         )
         if steps != self._progress_handler_steps:
             self._progress_handler_steps = steps
-            self._connection.set_progress_handler(self._on_progress, steps)
+            self._connection.set_progress_handler(self._sqlite_progress_handler, steps)
         self.sql_over_time_budget = ""
         self.query_mode, self._is_script, self._is_running_bulk_job = mode, mode is Mode.SCRIPT, False
         self.finished_statements = []
-        self.wrote = self.needs_writer = False
+        self.has_query_written = self.needs_writer = False
 
     def enable_d1_limits_and_metadata(self, metadata: D1MetadataTracker, d1_limits: D1Limits) -> None:
         """Apply Cloudflare D1's result limits to the current query, and collect D1's metadata for its statements."""
@@ -217,7 +217,7 @@ class QueryTracer:
     def record_emulated_statement(self, sql: str) -> None:
         """Record a successful, empty result for a statement that raylite handled without passing it to SQLite."""
         compiled = CompiledStatement(sql, (), True, False, False, True, 0)
-        self._current_statement, self._scanned_rows = (
+        self._current_statement, self._scanned_row_count = (
             StatementRun(compiled, boottime(), self._connection.total_changes()),
             0,
         )
@@ -226,25 +226,30 @@ class QueryTracer:
     def end_query(self) -> None:
         """End the query and clear its deadline."""
         self.deadline.clear()
-        self._sql, self._time_budget_ends_at, self.first_row_batch_selector = "", math.inf, None
+        self._current_sql_text, self._time_budget_ends_at, self.first_row_batch_selector = "", math.inf, None
 
-    def set_sql(self, sql: str) -> None:
+    def set_next_sql_text(self, sql: str) -> None:
         """Record the SQL text that SQLite runs next."""
         # The previous statement may have compiled others, which set these flags.
         self._authorizer.saw_schema_change = self._authorizer.saw_writing_pragma = False
         if self._d1_limits_suspended_for_ddl is not None:
-            self._d1_limits_suspended_for_ddl.set_suspended(is_suspended=False)
+            self._d1_limits_suspended_for_ddl.set_limits_suspended(is_suspended=False)
             self._d1_limits_suspended_for_ddl = None
-        self._sql, self._sql_length, self.consumed_sql_characters, self.statement_offset_in_sql = (
+        (
+            self._current_sql_text,
+            self._current_sql_characters,
+            self.consumed_sql_characters,
+            self.statement_offset_in_sql,
+        ) = (
             sql,
             len(sql),
             0,
             0,
         )
 
-    def remaining_sql(self) -> str:
+    def sql_after_current_statement(self) -> str:
         """Return the SQL text that follows the statements that have started."""
-        return self._sql[self.consumed_sql_characters :]
+        return self._current_sql_text[self.consumed_sql_characters :]
 
     def before_statement(self, cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
         """Inspect a compiled statement, and return whether it may run. This is APSW's execution trace."""
@@ -255,7 +260,7 @@ class QueryTracer:
         if not cursor.has_vdbe:
             return True
         now = boottime()
-        self.deadline.check(now)
+        self.deadline.raise_if_expired_or_interrupted(now)
         if self._is_script and not self._is_running_bulk_job:
             self.result_limits.count_script_statement_overhead()
         authorizer = self._authorizer
@@ -299,16 +304,16 @@ class QueryTracer:
                 return False
             self.authorize_and_record_write()
             if is_vacuum(sql):
-                self._allow_vacuum()
-        elif now > self._time_budget_ends_at and not self.wrote:
+                self._authorize_vacuum()
+        elif now > self._time_budget_ends_at and not self.has_query_written:
             self.sql_over_time_budget = sql
             return False
-        if self.consumed_sql_characters != self._sql_length and not self._is_script:
+        if self.consumed_sql_characters != self._current_sql_characters and not self._is_script:
             self._check_single_statement()
         self._current_statement = StatementRun(compiled, now, self._connection.total_changes())
         if compiled.changes_schema and self._d1_metadata_tracker is not None and self._d1_limits is not None:
             self._d1_limits_suspended_for_ddl = self._d1_limits
-            self._d1_limits_suspended_for_ddl.set_suspended(is_suspended=True)
+            self._d1_limits_suspended_for_ddl.set_limits_suspended(is_suspended=True)
         authorizer.saw_schema_change = authorizer.saw_writing_pragma = authorizer.was_called_since_reset = (
             False
         )
@@ -320,11 +325,11 @@ class QueryTracer:
         if self._error_if_write_attempted is not None:
             # The error is shared between queries, so its traceback must not retain this one.
             raise self._error_if_write_attempted.with_traceback(None)
-        self.wrote = True
+        self.has_query_written = True
 
     def collect_rows(self, cursor: Iterable[Row]) -> None:
         """Run the cursor to completion and collect its rows, within the result limits."""
-        rows, add_row = iter(cursor), self.result_limits.add_row
+        rows, count_row_against_limits = iter(cursor), self.result_limits.count_row_against_limits
         if (
             self.first_row_batch_selector is not None
             and self._current_statement is not None
@@ -337,7 +342,7 @@ class QueryTracer:
                     continue
                 assert self._current_statement is not None, "a row arrived outside a statement"
                 self._current_statement.rows.append(row)
-                add_row(row)
+                count_row_against_limits(row)
         except (UnicodeDecodeError, MemoryError):
             self._roll_back_statement(rows)
             raise
@@ -347,7 +352,7 @@ class QueryTracer:
 
     def cache_last_statement(self) -> None:
         """Cache the metadata of the statement that just finished, so that the same SQL is not inspected again."""
-        self._statement_cache.add(self._sql, self.finished_statements[-1].compiled_statement)
+        self._statement_cache.add(self._current_sql_text, self.finished_statements[-1].compiled_statement)
 
     def run_cached_statement(self, cursor: Cursor, statement: Statement) -> bool:
         """Run a statement whose metadata is cached, without the checks of `before_statement`, and return True.
@@ -364,13 +369,13 @@ class QueryTracer:
         ):
             return False
         if self._d1_limits_suspended_for_ddl is not None:
-            self._d1_limits_suspended_for_ddl.set_suspended(is_suspended=False)
+            self._d1_limits_suspended_for_ddl.set_limits_suspended(is_suspended=False)
             self._d1_limits_suspended_for_ddl = None
         now = boottime()
-        self.deadline.check(now)
+        self.deadline.raise_if_expired_or_interrupted(now)
         if now > self._time_budget_ends_at if cached.readonly else self._error_if_write_attempted is not None:
             return False
-        self.wrote = self.wrote or not cached.readonly
+        self.has_query_written = self.has_query_written or not cached.readonly
         self._authorizer.was_called_since_reset = False
         self._current_statement = StatementRun(cached, now, self._connection.total_changes())
         if cached.columns:
@@ -409,7 +414,7 @@ class QueryTracer:
                     self.deadline.interruption_error
                     or not self.parameter_row_number % _PARAMETER_ROWS_PER_DEADLINE_CHECK
                 ):
-                    self.deadline.check(boottime())
+                    self.deadline.raise_if_expired_or_interrupted(boottime())
                 yield row
                 own += connection.changes()
 
@@ -435,7 +440,7 @@ class QueryTracer:
         if not (self._authorizer.was_called_since_reset and current.compiled_statement.columns):
             return
 
-        def read_columns(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
+        def read_columns(cursor: apsw.Cursor, _current_sql_text: str, _bindings: object) -> bool:
             columns = tuple([name for name, _ in cursor.get_description()])
             current.compiled_statement = msgspec.structs.replace(current.compiled_statement, columns=columns)
             return False
@@ -452,7 +457,7 @@ class QueryTracer:
         current, self._current_statement = self._current_statement, None
         if current is not None and self._is_running_bulk_job:
             self.bulk_job_statement_count += 1
-            self.bulk_job_rows_scanned += self._scanned_rows
+            self.bulk_job_rows_scanned += self._scanned_row_count
             is_reported = (
                 current.compiled_statement.columns
                 or self.bulk_job_statement_count <= limits.FILE_RESULT_STATEMENTS
@@ -476,7 +481,7 @@ class QueryTracer:
             or current.last_row_id != self.session_last_rowid_and_changes[0]
         ):
             self.last_row_id = current.last_row_id
-        current.scanned_rows = self._scanned_rows
+        current.scanned_row_count = self._scanned_row_count
         current.changed_database = self._commit_notifier.deliver_pending_commit()
         if self._d1_metadata_tracker is not None:
             current.database_bytes_after, current.changed_database = (
@@ -493,7 +498,7 @@ class QueryTracer:
         """
         current = self._current_statement
         wrote = any(
-            changes_rows(one.compiled_statement.sql) and not one.compiled_statement.readonly
+            statement_may_change_rows(one.compiled_statement.sql) and not one.compiled_statement.readonly
             for one in self.finished_statements
         )
         if (
@@ -527,14 +532,14 @@ class QueryTracer:
         return self._current_statement is not None
 
     def _run_vector_guard_and_compile_hooks(self, sql: str, cursor: apsw.Cursor) -> None:
-        """Reject a statement that misuses a vector index's internal objects, then call each extension's `on_compile`.
+        """Reject a statement that misuses a vector index's internal objects, then tell the extensions about it.
 
         The check applies even if the engine has no extensions.
         """
         if VECTOR_SCHEMA_OBJECT_PREFIX in sql.lower():
             check_vector_object_access(sql, readonly=cursor.is_readonly)
         for extension in self.extensions:
-            extension.on_compile(sql, cursor)
+            extension.on_statement_compiled(sql, cursor)
 
     def _roll_back_statement(self, rows: Iterator[Row]) -> None:
         self._connection.interrupt()
@@ -543,9 +548,13 @@ class QueryTracer:
         except apsw.InterruptError:
             return
 
-    def _allow_vacuum(self) -> None:
+    def _authorize_vacuum(self) -> None:
         # SQLite would compile a later statement while the authorizer still permits what VACUUM needs.
-        ends_script = self._is_script and not self._is_running_bulk_job and is_empty_sql(self.remaining_sql())
+        ends_script = (
+            self._is_script
+            and not self._is_running_bulk_job
+            and is_empty_sql(self.sql_after_current_statement())
+        )
         if self.query_mode is not Mode.RUN and not ends_script:
             raise NotAllowed(
                 "VACUUM before the end of a script" if self._is_script else "VACUUM in a batch",
@@ -555,8 +564,8 @@ class QueryTracer:
         self._commit_notifier.on_commit_start()  # VACUUM does not call the commit hook
 
     def _check_single_statement(self) -> None:
-        rest = self.remaining_sql()
-        if self._contains_statement(rest):
+        rest = self.sql_after_current_statement()
+        if self._sql_contains_statement(rest):
             instead = (
                 "Send the statements one at a time. To send several together, use `batch()` or `exec()` in Python, "
                 "or `raylite execute` without `--session` or `--at`."
@@ -564,7 +573,7 @@ class QueryTracer:
             raise NotAllowed("more than one statement in a query", instead)
         self._authorizer.last_refusal_error = None
 
-    def _contains_statement(self, sql: str) -> bool:
+    def _sql_contains_statement(self, sql: str) -> bool:
         cursor = self._connection.cursor()
         cursor.set_exec_trace(_exec_trace_rejecting_statements)
         try:
@@ -573,7 +582,7 @@ class QueryTracer:
             return True
         return False
 
-    def _on_progress(self) -> bool:
+    def _sqlite_progress_handler(self) -> bool:
         """Return whether to interrupt the running statement. This is SQLite's progress handler."""
         now = boottime()
         # SQLite also calls the handler after a statement has committed, and would then report it as interrupted.
@@ -584,7 +593,11 @@ class QueryTracer:
             return False
         if self.deadline.should_stop(now):
             return True
-        if now > self._time_budget_ends_at and self._current_statement is not None and not self.wrote:
+        if (
+            now > self._time_budget_ends_at
+            and self._current_statement is not None
+            and not self.has_query_written
+        ):
             self.sql_over_time_budget = self._current_statement.compiled_statement.sql
             return True
         return False
@@ -598,8 +611,8 @@ class QueryTracer:
     def _on_profile_event(self, event: dict[str, Mapping[str, int]]) -> None:
         """Record the rows that a statement scanned. This profile callback costs about 2.5 us for each statement."""
         steps = event["stmt_status"]["SQLITE_STMTSTATUS_FULLSCAN_STEP"]
-        self._scanned_rows = steps + 1 if steps else 0
+        self._scanned_row_count = steps + 1 if steps else 0
 
 
-def _exec_trace_rejecting_statements(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
+def _exec_trace_rejecting_statements(cursor: apsw.Cursor, _current_sql_text: str, _bindings: object) -> bool:
     return not cursor.has_vdbe

@@ -7,7 +7,7 @@ from typing import Final
 
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.policies.query import Value
-from raylite.policies.sql.tokens import statement_keyword, strip_trailing_comments
+from raylite.policies.sql.tokens import statement_type_keyword, strip_trailing_comments
 
 TextDecoder = Callable[[bytes], str]
 
@@ -20,7 +20,7 @@ _TYPE_TAGGED_VALUE_SQL: Final = (
 
 def can_be_subquery(sql: str) -> bool:
     """Return whether the statement can be a subquery."""
-    return statement_keyword(sql) in ("SELECT", "VALUES")
+    return statement_type_keyword(sql) in ("SELECT", "VALUES")
 
 
 def wrap_select_to_cast_text_to_blob(sql: str, columns: int) -> str:

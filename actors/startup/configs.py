@@ -7,23 +7,27 @@ import os
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.quorum import Members
 from raylite.policies.system import (
-    REGISTRY_DATABASE,
+    REGISTRY_DATABASE_NAME,
     PrimaryConfig,
     ReplicaConfig,
-    follower_number,
+    parse_follower_number,
     primary_or_replica_directory,
 )
 
 
-def follower_directory(follower: str) -> str:
+def relative_follower_directory(follower: str) -> str:
     """Return the directory of the named follower, relative to its node's data directory."""
-    return os.path.join("followers", str(follower_number(follower)))
+    return os.path.join("followers", str(parse_follower_number(follower)))
 
 
-def registry_config(registry_id: str, members: Members, region: str) -> PrimaryConfig:
+def registry_primary_config(registry_id: str, members: Members, region: str) -> PrimaryConfig:
     """Return the `PrimaryConfig` of the registry actor's own database, which lists all other databases."""
     return PrimaryConfig(
-        registry_id, REGISTRY_DATABASE, members, region, primary_or_replica_directory(registry_id, "primary")
+        registry_id,
+        REGISTRY_DATABASE_NAME,
+        members,
+        region,
+        primary_or_replica_directory(registry_id, "primary"),
     )
 
 

@@ -23,7 +23,7 @@ from raylite.policies import limits
 from raylite.policies.config import Config, config_with_overrides, non_default_settings
 from raylite.policies.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
 from raylite.policies.quorum import Members
-from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
+from raylite.policies.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
 from raylite.policies.versions import check_stored_format_version
 
 DecodedJsonT = TypeVar("DecodedJsonT")
@@ -35,13 +35,14 @@ class JournalDirectory(msgspec.Struct, frozen=True):
     Attributes:
         follower_number: The follower's number.
         system_id: The system that owns the journal.
-        inode: Identifies the directory itself, so that two paths of one directory on one machine compare equal.
+        boot_device_inode_id: Identifies the directory itself, so that two paths of one directory on one machine compare
+            equal.
     """
 
     follower_number: int
     system_id: str
     path: str
-    inode: str
+    boot_device_inode_id: str
 
 
 class DirectoryContents(msgspec.Struct, frozen=True):
@@ -125,7 +126,7 @@ class DataDirectory:
                 ) from None
             os.close(lock)
 
-    def ensure_system_record(self, elsewhere: Iterable[DirectoryContents] = ()) -> SystemRecord:
+    def ensure_installation_identity(self, elsewhere: Iterable[DirectoryContents] = ()) -> SystemRecord:
         """Store and return the `SystemRecord`, which identifies this raylite installation.
 
         An existing record, from here or from the other nodes' directories in `elsewhere`, is reused. Otherwise
@@ -135,7 +136,7 @@ class DataDirectory:
         copies = [
             one.system_record for one in (self.read_contents(), *disks) if one.system_record is not None
         ]
-        record = copies[0] if copies else _new_system_record()
+        record = copies[0] if copies else _generate_installation_identity()
         for copy in copies:
             if copy != record:
                 ours, theirs = f"system {record.system_id}", f"system {copy.system_id}"
@@ -162,19 +163,19 @@ class DataDirectory:
         """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if (
-            self._read_system_record() is None
+            self._read_installation_identity() is None
         ):  # a start on a full disk must not write an existing record again
             with suppress(FileExistsError):
-                self._create_file("system.json", msgspec.json.encode(record))
-        found = self._read_system_record()
+                self._create_file_atomically("system.json", msgspec.json.encode(record))
+        found = self._read_installation_identity()
         if found != record:
             owner = f"system {found.system_id}" if found else "an unknown system"
             raise ForeignDirectory(str(self.path), owner, f"system {record.system_id}")
         if (
-            self._read_format_version() != SYSTEM_RECORD_VERSION
+            self._read_format_version() != SYSTEM_JSON_FORMAT_VERSION
         ):  # from here on, earlier releases refuse this directory
             with translate_disk_full(self.path):
-                self._replace_file("system.json", msgspec.json.encode(record))
+                self._replace_file_atomically("system.json", msgspec.json.encode(record))
         if members is not None:
             if self.read_initial_registry_followers() is None:
                 with suppress(FileExistsError):
@@ -187,15 +188,17 @@ class DataDirectory:
                     "Delete this file on the node that was offline when the start was repeated.",
                 )
         if next_follower > self._read_next_follower_number():
-            self._replace_file("followers.json", msgspec.json.encode(_NextFollowerNumberFile(next_follower)))
+            self._replace_file_atomically(
+                "followers.json", msgspec.json.encode(_NextFollowerNumberFile(next_follower))
+            )
 
     def read_contents(self) -> DirectoryContents:
         """Return the directory's metadata and follower journals. Raise `Corrupt` if a metadata file is invalid."""
         return DirectoryContents(
-            self._read_system_record(),
+            self._read_installation_identity(),
             self.read_initial_registry_followers(),
             self._read_next_follower_number(),
-            self._list_journals(),
+            self._list_follower_journal_directories(),
         )
 
     def check_format_version(self) -> None:
@@ -207,10 +210,12 @@ class DataDirectory:
         found = self._read_json_file("system.json", _FormatVersion)
         if found is None:
             return None
-        check_stored_format_version(f"the data directory {self.path}", found.version, SYSTEM_RECORD_VERSION)
+        check_stored_format_version(
+            f"the data directory {self.path}", found.version, SYSTEM_JSON_FORMAT_VERSION
+        )
         return found.version
 
-    def _read_system_record(self) -> SystemRecord | None:
+    def _read_installation_identity(self) -> SystemRecord | None:
         """Return the `SystemRecord` from `system.json`, or None if the file does not exist.
 
         Its version is set to the current one, so that the records of all nodes compare equal midway through an upgrade.
@@ -224,7 +229,7 @@ class DataDirectory:
             stored = self._read_json_file("system.json", dict[str, Any])
             if stored and "former" not in stored["rebuilt"]:  # only a recovery of format 1 lacks this key
                 rebuilt = msgspec.structs.replace(rebuilt, piece_version=1)
-        return msgspec.structs.replace(found, version=SYSTEM_RECORD_VERSION, rebuilt=rebuilt)
+        return msgspec.structs.replace(found, version=SYSTEM_JSON_FORMAT_VERSION, rebuilt=rebuilt)
 
     def read_initial_registry_followers(self) -> Members | None:
         """Return the followers that initially replicated the registry's database, or None if not yet chosen."""
@@ -235,7 +240,7 @@ class DataDirectory:
 
         Raises `FileExistsError` if they are already stored.
         """
-        self._create_file("registry.json", msgspec.json.encode(members))
+        self._create_file_atomically("registry.json", msgspec.json.encode(members))
 
     def read_cold_storage_address(self) -> str:
         """Return the stored address of cold storage, or "" before one was chosen."""
@@ -247,15 +252,15 @@ class DataDirectory:
         inside = Path(address).is_relative_to(self.path)
         stored = f"./{Path(address).relative_to(self.path)}" if inside else address
         if stored != self._read_json_file("cold.json", str):
-            self._replace_file("cold.json", msgspec.json.encode(stored))
+            self._replace_file_atomically("cold.json", msgspec.json.encode(stored))
         if self._read_json_file("home.json", int) != self.path.stat().st_ino:
-            self._replace_file("home.json", msgspec.json.encode(self.path.stat().st_ino))
+            self._replace_file_atomically("home.json", msgspec.json.encode(self.path.stat().st_ino))
 
     def update_cold_retention_seconds(self, given: float) -> float:
         """Store and return cold storage's retention period in seconds. With 0, keep the previous period."""
         before = self._read_json_file("retention.json", float) or limits.COLD_RETENTION_SECONDS
         if given not in (0, before):
-            self._replace_file("retention.json", msgspec.json.encode(given))
+            self._replace_file_atomically("retention.json", msgspec.json.encode(given))
         return given or before
 
     def read_config(self) -> Config:
@@ -275,7 +280,7 @@ class DataDirectory:
         stored = self.read_config()
         config = config_with_overrides(overrides, stored)
         if config != stored:
-            self._replace_file("settings.json", msgspec.json.encode(non_default_settings(config)))
+            self._replace_file_atomically("settings.json", msgspec.json.encode(non_default_settings(config)))
         return config
 
     @property
@@ -310,7 +315,7 @@ class DataDirectory:
         found = self._read_json_file("followers.json", _NextFollowerNumberFile)
         return found.next if found else 0
 
-    def _list_journals(self) -> tuple[JournalDirectory, ...]:
+    def _list_follower_journal_directories(self) -> tuple[JournalDirectory, ...]:
         """Return the followers' journals in this directory. Omit those never opened, which have no data."""
         folder = self.path / "followers"
         names = sorted(one.name for one in folder.iterdir()) if folder.is_dir() else []
@@ -328,7 +333,7 @@ class DataDirectory:
                 "a file of the data directory", str(path), "the file is not valid JSON in the expected format"
             ) from error
 
-    def _create_file(self, name: str, data: bytes) -> None:
+    def _create_file_atomically(self, name: str, data: bytes) -> None:
         """Create a file atomically, and fsync it. Raise `FileExistsError` if it exists."""
         temporary = self._write_temporary_file(name, data)
         try:
@@ -337,7 +342,7 @@ class DataDirectory:
             temporary.unlink()
         self._fsync_directory()
 
-    def _replace_file(self, name: str, data: bytes) -> None:
+    def _replace_file_atomically(self, name: str, data: bytes) -> None:
         self._write_temporary_file(name, data).rename(self.path / name)
         self._fsync_directory()
 
@@ -350,7 +355,7 @@ class DataDirectory:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
                 file.flush()
-                machine.current_machine.sync(file.fileno())
+                machine.current_machine.fsync(file.fileno())
             undo.pop_all()
         return temporary
 
@@ -358,8 +363,8 @@ class DataDirectory:
         RealFileSystem().sync_directory(self.path)
 
 
-def _new_system_record() -> SystemRecord:
-    return SystemRecord(SYSTEM_RECORD_VERSION, token_hex(16), token_hex(16), token_hex(32))
+def _generate_installation_identity() -> SystemRecord:
+    return SystemRecord(SYSTEM_JSON_FORMAT_VERSION, token_hex(16), token_hex(16), token_hex(32))
 
 
 def _read_journal_directory(path: Path, number: int) -> JournalDirectory | None:

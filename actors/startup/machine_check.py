@@ -16,19 +16,19 @@ def check_local_ports_and_disk(settings: Settings, host: str) -> None:
 
     Warn if the data directory is on a network file system. Raise `Unreachable` if too few ports are free.
     """
-    directory, kind = inspect_ports_and_file_system(settings, host)
+    directory, kind = check_ports_and_detect_network_disk(settings, host)
     if kind:
         warn_of_network_disk(directory, kind)
 
 
-def inspect_ports_and_file_system(settings: Settings, host: str) -> tuple[str, str]:
+def check_ports_and_detect_network_disk(settings: Settings, host: str) -> tuple[str, str]:
     """Return the data directory's path, and the type of its network file system or "" if the disk is local.
 
     Raise `Unreachable` if too few ports are free.
     """
     if (allowed := parse_port_range(settings.config.actor_ports)) is not None:
         ports.check_free_ports(host, allowed, MIN_PORTS_IN_RANGE)
-    directory = node_data_directory(settings.data_dir, settings.virtual)
+    directory = node_data_directory(settings.data_dir, settings.simulated_region_names)
     return str(directory), network_file_system_type(directory)
 
 

@@ -39,7 +39,7 @@ _GENERATION_FOLDER_NUMBER_DIGITS: Final = 8
 _FALLBACK_DIRECTORY_NAME_INFIX: Final = ".fresh-"
 _DIRECTORY_ID_BYTES: Final = 16
 _CHECKSUM_BYTES: Final = 16
-_METADATA_VERSION: Final = 2
+_METADATA_FORMAT_VERSION: Final = 2
 _LOCK_POLL_SECONDS: Final = 0.02
 """The pause between attempts to lock a directory. It delays a takeover by at most this much."""
 
@@ -64,7 +64,7 @@ class DatabaseFileMetadata(msgspec.Struct, frozen=True):
         """Encode the metadata as JSON with a checksum."""
         goal = str(self.replay_target_position) if self.replay_target_position else ""
         stored = _StoredFileMetadata(
-            _METADATA_VERSION, self.database_id, self.boot_id, str(self.applied_position), goal
+            _METADATA_FORMAT_VERSION, self.database_id, self.boot_id, str(self.applied_position), goal
         )
         return msgspec.json.encode(msgspec.structs.replace(stored, check=stored.checksum()))
 
@@ -81,7 +81,7 @@ class DatabaseFileMetadata(msgspec.Struct, frozen=True):
                 f"file `{_METADATA_FILE}`",
                 "the file cannot be decoded",
             ) from error
-        if stored.version != _METADATA_VERSION:
+        if stored.version != _METADATA_FORMAT_VERSION:
             raise Corrupt(
                 "the metadata of a local database copy",
                 f"file `{_METADATA_FILE}`",
@@ -114,13 +114,13 @@ class DatabaseDirectory:
     """The directory of a primary or replica, locked by this process until `unlock` or until it exits.
 
     Attributes:
-        id: 32 random hexadecimal digits, chosen when the directory is created.
+        random_directory_id: 32 random hexadecimal digits, chosen when the directory is created.
     """
 
     def __init__(self, path: Path, lock: int, boot: str) -> None:
         self.path, self.boot_id = path, boot
         self._lock_descriptor = lock
-        self.id = self._read_or_create_id()
+        self.random_directory_id = self._read_or_create_id()
 
     @classmethod
     def create_and_lock(cls, path: Path, seconds: float) -> Self:
@@ -186,7 +186,7 @@ class DatabaseDirectory:
             for name in sorted(os.listdir(path.parent)):
                 if name.startswith(f"{path.name}{_FALLBACK_DIRECTORY_NAME_INFIX}"):
                     with contextlib.suppress(Unreachable):  # its owner is still running
-                        _remove_directory(path.parent / name)
+                        _lock_and_remove_directory(path.parent / name)
             undo.pop_all()
         return directory
 
@@ -265,9 +265,9 @@ class DatabaseDirectory:
 
         A process that finds the file corrupt deletes the metadata.
         """
-        return not (self.path / _METADATA_FILE).exists() and bool(self.generation_folders())
+        return not (self.path / _METADATA_FILE).exists() and bool(self.list_file_generation_folders())
 
-    def generation_folders(self) -> list[Path]:
+    def list_file_generation_folders(self) -> list[Path]:
         """Return the `generation-N` folders, oldest first.
 
         Each process that takes over this directory moves the database file into a new such folder.
@@ -281,16 +281,16 @@ class DatabaseDirectory:
 
         Raises `StorageFull` if the disk is full, and OSError for other disk errors.
         """
-        folders = self.generation_folders()
+        folders = self.list_file_generation_folders()
         number = int(folders[-1].name.removeprefix(_GENERATION_FOLDER_PREFIX)) + 1 if folders else 1
-        folder = self.generation_folder(number)
+        folder = self.file_generation_folder_path(number)
         try:
             folder.mkdir()
         except OSError as error:
             raise to_storage_full_if_no_space(error, str(folder)) from error
         return folder
 
-    def generation_folder(self, number: int) -> Path:
+    def file_generation_folder_path(self, number: int) -> Path:
         """Return the path of the folder that holds generation `number` of the database file. Numbers start at 1."""
         return self.path / f"{_GENERATION_FOLDER_PREFIX}{number:0{_GENERATION_FOLDER_NUMBER_DIGITS}}"
 
@@ -362,7 +362,7 @@ def stop_direct_file_readers(folder: Path) -> None:
     if not marks.exists():
         return
     try:
-        lock = RealFileSystem().lock(marks, limits.LEASE_SECONDS)
+        lock = RealFileSystem().lock(marks, limits.MIN_LEADER_LEASE_SECONDS)
     except BlockingIOError as error:
         raise Corrupt(
             "a database copy",
@@ -391,7 +391,7 @@ def remove_database_directories(folder: Path) -> None:
     """
     with contextlib.suppress(FileNotFoundError):  # another follower of this node was quicker
         for copy in folder.iterdir():
-            _remove_directory(copy)
+            _lock_and_remove_directory(copy)
         _remove_empty_folder(folder)
 
 
@@ -401,11 +401,11 @@ def remove_cached_restore_files(cache: Path, database_id: str) -> None:
         path.unlink(missing_ok=True)
 
 
-def _remove_directory(path: Path) -> None:
+def _lock_and_remove_directory(path: Path) -> None:
     """Delete the directory of one primary or replica. Raise `Unreachable` while a process uses it."""
     directory = DatabaseDirectory.create_and_lock(path, 0)
     try:
-        for generation in directory.generation_folders():
+        for generation in directory.list_file_generation_folders():
             with contextlib.suppress(OSError):
                 remove_generation_folder(generation)
         shutil.rmtree(path, ignore_errors=True)
@@ -438,7 +438,7 @@ class UnusedDirectoryCleaner:
             )
             copy = (self._databases_root / generation).parent
             with contextlib.suppress(Error, OSError):
-                _remove_directory(copy)
+                _lock_and_remove_directory(copy)
                 copy.parent.rmdir()
 
     def _newest_generation_folder_paths(self) -> Iterator[str]:

@@ -143,13 +143,13 @@ class RealFileSystem:
 
     def fdatasync(self, descriptor: int) -> None:
         """Make the file's contents and size durable."""
-        machine.current_machine.sync_data(descriptor)
+        machine.current_machine.fsync_file_data(descriptor)
 
     def sync_directory(self, path: Path) -> None:
         """Fsync a directory, which makes changes to its file names durable."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            machine.current_machine.sync(descriptor)
+            machine.current_machine.fsync(descriptor)
         finally:
             os.close(descriptor)
 

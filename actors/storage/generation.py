@@ -35,7 +35,7 @@ from raylite.actors.storage.directory import (
 )
 from raylite.actors.storage.files import to_storage_full_if_no_space, write_all
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 
 _SQLITE_HEADER_PAGE_COUNT_OFFSET: Final = 28
@@ -116,15 +116,15 @@ class DatabaseFileGeneration:
             except OSError as error:
                 raise to_storage_full_if_no_space(error, str(path)) from error
 
-        return cls._create(
+        return cls._create_in_new_folder(
             directory,
-            DatabaseFileMetadata(database_id, directory.boot_id, initial_bookmark(database_id)),
+            DatabaseFileMetadata(database_id, directory.boot_id, empty_log_bookmark(database_id)),
             write,
             reset_reason,
         )
 
     @classmethod
-    def prepopulate_directory(
+    def prepopulate_with_database_file(
         cls, path: Path, database_id: str, applied: Bookmark, write: Callable[[Path], None]
     ) -> None:
         """Put a database file at log position `applied` into the directory `path`, for the next process that locks it.
@@ -134,13 +134,15 @@ class DatabaseFileGeneration:
         """
         directory = DatabaseDirectory.create_and_lock(path, 0)
         try:
-            cls._create(directory, DatabaseFileMetadata(database_id, directory.boot_id, applied), write, "")
+            cls._create_in_new_folder(
+                directory, DatabaseFileMetadata(database_id, directory.boot_id, applied), write, ""
+            )
         finally:
             directory.unlock()
 
     @staticmethod
     def remove_unused_prepopulated_dir(path: Path) -> None:
-        """Delete a directory that `prepopulate_directory` filled, unless a process has used it or is using it."""
+        """Delete a directory that `prepopulate_with_database_file` filled, unless a process uses or has used it."""
         if not path.is_dir():
             return
         try:
@@ -148,13 +150,13 @@ class DatabaseFileGeneration:
         except Unreachable:
             return
         try:
-            if directory.generation_folders() == [directory.generation_folder(1)]:
+            if directory.list_file_generation_folders() == [directory.file_generation_folder_path(1)]:
                 shutil.rmtree(path)
         finally:
             directory.unlock()
 
     @classmethod
-    def _create(
+    def _create_in_new_folder(
         cls,
         directory: DatabaseDirectory,
         record: DatabaseFileMetadata,
@@ -267,7 +269,7 @@ def _find_database_file(
         )
     found = [
         folder / DATABASE_FILE_NAME
-        for folder in directory.generation_folders()
+        for folder in directory.list_file_generation_folders()
         if (folder / DATABASE_FILE_NAME).exists()
     ]
     if len(found) != 1:
@@ -285,7 +287,7 @@ def _find_database_file(
 
 
 def _remove_other_generations(directory: DatabaseDirectory, kept: Path) -> None:
-    for folder in directory.generation_folders():
+    for folder in directory.list_file_generation_folders():
         if folder != kept:
             remove_generation_folder(folder)
 
@@ -302,8 +304,8 @@ class DatabaseFileReplay:
     """
 
     def __init__(self, generation: DatabaseFileGeneration, position: Bookmark) -> None:
-        self.target_position, self.reached_position = position, generation.applied_position
-        self._generation = generation
+        self.target_position, self.last_replayed_log_position = position, generation.applied_position
+        self._database_file_generation = generation
         goal = generation.replay_target_position
         # A goal of an earlier epoch cannot come after `position` in any log.
         self._earlier_replay_had_later_target = bool(
@@ -316,8 +318,8 @@ class DatabaseFileReplay:
 
     def __enter__(self) -> Self:
         if not self._earlier_replay_had_later_target:
-            self._generation.set_replay_target_position(self.target_position)
-        self._fd = os.open(self._generation.database_path, os.O_RDWR | os.O_CLOEXEC)
+            self._database_file_generation.set_replay_target_position(self.target_position)
+        self._fd = os.open(self._database_file_generation.database_path, os.O_RDWR | os.O_CLOEXEC)
         return self
 
     def apply_chunk(self, encoded: bytes | memoryview) -> Bookmark:
@@ -325,26 +327,28 @@ class DatabaseFileReplay:
 
         Raises `Corrupt` if the chunk is invalid or out of order, and `StorageFull` if the disk is full.
         """
-        chunk = parse_chunk_metadata(self.reached_position, encoded)
+        chunk = parse_chunk_metadata(self.last_replayed_log_position, encoded)
         header, pages = decode_pages(encoded)
-        if self.reached_position == self.target_position or (
+        if self.last_replayed_log_position == self.target_position or (
             pages.page_numbers and header.page_size != PAGE_SIZE
         ):
             raise Corrupt(
                 "the log that was being applied to a database copy",
                 f"entry {chunk.position}",
                 f"the log should have ended at bookmark {self.target_position}, before this entry"
-                if self.reached_position == self.target_position
+                if self.last_replayed_log_position == self.target_position
                 else f"the entry has a page size of {header.page_size} instead of {PAGE_SIZE}",
             )
         for number, content in zip(pages.page_numbers, pages.contents, strict=True):
-            write_all(self._fd, content, (number - 1) * PAGE_SIZE, str(self._generation.database_path))
+            write_all(
+                self._fd, content, (number - 1) * PAGE_SIZE, str(self._database_file_generation.database_path)
+            )
         if header.is_last_in_entry and header.database_page_count:
             os.ftruncate(self._fd, header.database_page_count * PAGE_SIZE)
         self._idempotency_keys.add_encoded_write_results(
             chunk.position.sequence, encoded_idempotency_records(header)
         )
-        self._advance_position(chunk.position, whole=chunk.is_last_in_entry)
+        self._advance_replayed_log_position(chunk.position, whole=chunk.is_last_in_entry)
         return chunk.position
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -352,19 +356,19 @@ class DatabaseFileReplay:
         if kind is not None:
             return
         if (
-            self.reached_position.digest != self.target_position.digest
+            self.last_replayed_log_position.digest != self.target_position.digest
             or not self._is_at_log_entry_boundary
             or self._interrupted_replay_target
         ):
             raise Corrupt(
                 "the log that was being applied to a database copy",
-                f"last entry {self.reached_position}",
+                f"last entry {self.last_replayed_log_position}",
                 f"the log did not reach the target entry {self._interrupted_replay_target or self.target_position}",
             )
-        self._generation.set_applied_position(self.target_position, self._idempotency_keys)
+        self._database_file_generation.set_applied_position(self.target_position, self._idempotency_keys)
 
-    def _advance_position(self, position: Bookmark, *, whole: bool) -> None:
-        self.reached_position, self._is_at_log_entry_boundary = position, whole
+    def _advance_replayed_log_position(self, position: Bookmark, *, whole: bool) -> None:
+        self.last_replayed_log_position, self._is_at_log_entry_boundary = position, whole
         if (
             whole
             and self._interrupted_replay_target

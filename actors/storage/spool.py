@@ -64,7 +64,7 @@ class ImportExportTempFile:
         with translate_temp_file_os_errors(self.path), self.path.open("rb", buffering=0) as file:
             return os.pread(file.fileno(), length, offset)
 
-    def digest(self, check: Callable[[], None]) -> str:
+    def compute_content_hash(self, check: Callable[[], None]) -> str:
         """Return the hash of the file's contents. `check` is called between blocks, and raises to cancel."""
         with translate_temp_file_os_errors(self.path):
             return compute_file_digest(self.path, check)

@@ -65,7 +65,7 @@ ByteOrder = Literal["little", "big"]
 Checksum = tuple[int, int]
 Uint32Array = npt.NDArray[np.uint32]
 
-HEADER_BYTES: Final = 32
+WAL_HEADER_BYTES: Final = 32
 FRAME_HEADER_BYTES: Final = 24
 FRAME_BYTES: Final = FRAME_HEADER_BYTES + PAGE_SIZE
 FRAMES_PER_IO_BATCH: Final = 256
@@ -106,9 +106,9 @@ class WalHeader(msgspec.Struct, frozen=True):
     @classmethod
     def decode(cls, encoded: bytes) -> WalHeader:
         """Decode a WAL header. Raise `Corrupt` if it is invalid or its page size is not `PAGE_SIZE`."""
-        if len(encoded) != HEADER_BYTES:
+        if len(encoded) != WAL_HEADER_BYTES:
             raise Corrupt(
-                "a SQLite WAL file", "header", f"header has {len(encoded)} bytes, expected {HEADER_BYTES}"
+                "a SQLite WAL file", "header", f"header has {len(encoded)} bytes, expected {WAL_HEADER_BYTES}"
             )
         magic, version, page_size, checkpoint, salts, *total = _WAL_HEADER_STRUCT.unpack(encoded)
         if magic & ~1 != _MAGIC or version != _WAL_FORMAT_VERSION or page_size != PAGE_SIZE:
@@ -125,7 +125,7 @@ class WalHeader(msgspec.Struct, frozen=True):
 
 def frame_offset(frame: int) -> int:
     """Return the offset of a frame in the WAL file. Frames are numbered from 1."""
-    return HEADER_BYTES + (frame - 1) * FRAME_BYTES
+    return WAL_HEADER_BYTES + (frame - 1) * FRAME_BYTES
 
 
 def native_byte_order() -> ByteOrder:

@@ -10,8 +10,8 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.stream.codec import (
     FRAME_HEADER_STRUCT,
-    REPLY,
-    REQUEST,
+    REPLY_FRAME_KIND,
+    REQUEST_FRAME_KIND,
     Frame,
     FrameParser,
     ProtocolViolation,
@@ -89,7 +89,7 @@ class BlockingConnection:
         with contextlib.ExitStack() as undo:
             undo.callback(self.close)
             request = bytearray()
-            size = append_message_frame(request, REQUEST, self._last_request_number, query)
+            size = append_message_frame(request, REQUEST_FRAME_KIND, self._last_request_number, query)
             if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
                 raise LimitExceeded(
                     "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
@@ -101,9 +101,10 @@ class BlockingConnection:
                 self._socket.sendall(request)
                 frame = self._read_frame()
                 response = decode_wire_message(frame.payload)
-                if (frame.kind, frame.request_number) != (REPLY, self._last_request_number) or not isinstance(
-                    response, Answer | Failure
-                ):
+                if (frame.kind, frame.request_number) != (
+                    REPLY_FRAME_KIND,
+                    self._last_request_number,
+                ) or not isinstance(response, Answer | Failure):
                     raise ProtocolViolation(
                         f"expected the response to the query, received a frame of kind {frame.kind}"
                     )

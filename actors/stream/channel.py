@@ -15,7 +15,7 @@ from raylite.actors.stream.channel_codec import (
     DATA_FRAME_KIND,
     MAX_DATA_FRAME_PAYLOAD_BYTES,
     encode_close_reason,
-    encode_credit,
+    encode_flow_control_credit,
 )
 from raylite.actors.stream.codec import ProtocolViolation
 from raylite.actors.stream.connection import Connection
@@ -151,11 +151,11 @@ class MultiplexedChannel(asyncio.Transport):
         """Close the channel once its buffered data has been sent."""
         self._is_closing = True
         if self._send_backlog is None:
-            self.reset("")
+            self.close_and_notify_peer("")
 
     def abort(self) -> None:
         """Close the channel, and discard its unsent data."""
-        self.reset("the channel was reset")
+        self.close_and_notify_peer("the channel was reset")
 
     # Called by the multiplexed socket
 
@@ -213,7 +213,7 @@ class MultiplexedChannel(asyncio.Transport):
             self.connection.resume_writing()
         return len(data)
 
-    def reset(self, reason: str) -> None:
+    def close_and_notify_peer(self, reason: str) -> None:
         """Close the channel at once and send CLOSE to the peer. `reason` is empty for an orderly close."""
         if not self._is_closed:
             self._multiplexer.send_frame(CLOSE_FRAME_KIND, self.channel_number, encode_close_reason(reason))
@@ -234,6 +234,8 @@ class MultiplexedChannel(asyncio.Transport):
     def _grant_credit_to_peer(self) -> None:
         if self._credit_owed_to_peer_bytes >= _MIN_CREDIT_GRANT_BYTES:
             self._multiplexer.send_frame(
-                CREDIT_FRAME_KIND, self.channel_number, encode_credit(self._credit_owed_to_peer_bytes)
+                CREDIT_FRAME_KIND,
+                self.channel_number,
+                encode_flow_control_credit(self._credit_owed_to_peer_bytes),
             )
             self._credit_owed_to_peer_bytes = 0

@@ -30,7 +30,7 @@ MAX_DATA_FRAME_PAYLOAD_BYTES: Final = 64 << 10
 """The largest payload of a DATA frame, which is what one channel may send before the next has its turn."""
 MAX_CHANNEL_FRAME_BYTES: Final = MAX_DATA_FRAME_PAYLOAD_BYTES + FRAME_HEADER_STRUCT.size
 _MAX_CLOSE_REASON_BYTES: Final = 1024
-_CREDIT_STRUCT: Final = struct.Struct(">I")
+_FLOW_CONTROL_CREDIT_STRUCT: Final = struct.Struct(">I")
 
 
 class OpenChannelRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -57,16 +57,18 @@ def decode_open_request(payload: bytes | memoryview) -> OpenChannelRequest:
         raise ProtocolViolation(f"invalid request to open a channel: {error}") from error
 
 
-def encode_credit(size: int) -> bytes:
+def encode_flow_control_credit(size: int) -> bytes:
     """Encode a grant of `size` bytes of flow control credit as the payload of a CREDIT frame."""
-    return _CREDIT_STRUCT.pack(size)
+    return _FLOW_CONTROL_CREDIT_STRUCT.pack(size)
 
 
-def decode_credit(payload: bytes | memoryview) -> int:
+def decode_flow_control_credit(payload: bytes | memoryview) -> int:
     """Return the bytes of flow control credit in a CREDIT frame's payload, or raise `ProtocolViolation`."""
-    if len(payload) != _CREDIT_STRUCT.size:
-        raise ProtocolViolation(f"a credit has {len(payload)} bytes, expected {_CREDIT_STRUCT.size}")
-    return int(_CREDIT_STRUCT.unpack(payload)[0])
+    if len(payload) != _FLOW_CONTROL_CREDIT_STRUCT.size:
+        raise ProtocolViolation(
+            f"a credit has {len(payload)} bytes, expected {_FLOW_CONTROL_CREDIT_STRUCT.size}"
+        )
+    return int(_FLOW_CONTROL_CREDIT_STRUCT.unpack(payload)[0])
 
 
 def encode_close_reason(reason: str) -> bytes:

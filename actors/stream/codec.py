@@ -16,17 +16,29 @@ import msgspec
 
 from raylite.actors.core.messages import ReplicationMessage
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.calls import Call, CallFailure
-from raylite.policies.features.transfer import OpenExport, RunImport, TransferReply, TransferRequest
+from raylite.policies.features.calls import Call, FunctionCallFailure
+from raylite.policies.features.transfer import (
+    RunImportRequest,
+    StartExportRequest,
+    TransferReply,
+    TransferRequest,
+)
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode, Query, check_value_types
 
 WireMessage = (
-    ReplicationMessage | Query | Call | Answer | Failure | CallFailure | TransferRequest | TransferReply
+    ReplicationMessage
+    | Query
+    | Call
+    | Answer
+    | Failure
+    | FunctionCallFailure
+    | TransferRequest
+    | TransferReply
 )
 
-REQUEST: Final = 1
-REPLY: Final = 2
-EMPTY_REPLY: Final = 3
+REQUEST_FRAME_KIND: Final = 1
+REPLY_FRAME_KIND: Final = 2
+EMPTY_REPLY_FRAME_KIND: Final = 3
 """A reply without a payload, which only acknowledges the request."""
 PING: Final = 4
 PONG: Final = 5
@@ -34,7 +46,7 @@ GOAWAY: Final = 6
 """The last frame of a stopping actor. Requests numbered above the frame's number have not run and never will."""
 HANDSHAKE_HELLO: Final = 16
 HANDSHAKE_WELCOME: Final = 17
-AUTH_PROOF: Final = 18
+HANDSHAKE_AUTH_PROOF: Final = 18
 HANDSHAKE_REFUSAL: Final = 19
 
 FRAME_HEADER_STRUCT: Final = struct.Struct(">IBQ")
@@ -66,21 +78,21 @@ class FrameParser:
     `ProtocolViolation` as soon as its four bytes have arrived, so no memory is allocated for such a frame.
     """
 
-    __slots__ = ("_offset", "_received_bytes", "max_frame_bytes")
+    __slots__ = ("_parse_offset", "_received_bytes", "max_frame_bytes")
 
     def __init__(self, limit: int) -> None:
         self.max_frame_bytes = limit
         self._received_bytes: bytes | bytearray = b""
-        self._offset = 0
+        self._parse_offset = 0
 
     def feed(self, data: bytes) -> None:
         """Add received bytes to the buffer."""
-        if self._offset == len(self._received_bytes):
-            self._received_bytes, self._offset = data, 0
+        if self._parse_offset == len(self._received_bytes):
+            self._received_bytes, self._parse_offset = data, 0
             return
-        if self._offset or not isinstance(self._received_bytes, bytearray):
-            self._received_bytes, self._offset = (
-                bytearray(memoryview(self._received_bytes)[self._offset :]),
+        if self._parse_offset or not isinstance(self._received_bytes, bytearray):
+            self._received_bytes, self._parse_offset = (
+                bytearray(memoryview(self._received_bytes)[self._parse_offset :]),
                 0,
             )
         self._received_bytes += data
@@ -90,11 +102,11 @@ class FrameParser:
 
         Raises `ProtocolViolation` if the frame's declared length is too small or exceeds `max_frame_bytes`.
         """
-        data, at = self._received_bytes, self._offset
+        data, at = self._received_bytes, self._parse_offset
         available = len(data) - at
         if available < _FRAME_LENGTH_FIELD_BYTES:
             if not available:
-                self._received_bytes, self._offset = b"", 0
+                self._received_bytes, self._parse_offset = b"", 0
             return None
         (length,) = _FRAME_LENGTH_STRUCT.unpack_from(data, at)
         if not _MIN_FRAME_LENGTH <= length <= self.max_frame_bytes:
@@ -104,7 +116,7 @@ class FrameParser:
         if available < _FRAME_LENGTH_FIELD_BYTES + length:
             return None
         _, kind, number = FRAME_HEADER_STRUCT.unpack_from(data, at)
-        self._offset = end = at + _FRAME_LENGTH_FIELD_BYTES + length
+        self._parse_offset = end = at + _FRAME_LENGTH_FIELD_BYTES + length
         return Frame(kind, number, memoryview(data)[at + FRAME_HEADER_STRUCT.size : end])
 
 
@@ -145,7 +157,7 @@ def append_message_frame(buffer: bytearray, kind: int, number: int, payload: Wir
 def encode_wire_message(payload: WireMessage) -> bytes:
     """Encode a message as MessagePack, without a frame header. Raises the errors of `append_message_frame`."""
     buffer = bytearray()
-    append_message_frame(buffer, REQUEST, 0, payload)
+    append_message_frame(buffer, REQUEST_FRAME_KIND, 0, payload)
     return bytes(memoryview(buffer)[FRAME_HEADER_STRUCT.size :])
 
 
@@ -164,7 +176,7 @@ def decode_wire_message(encoded: bytes | memoryview) -> WireMessage:
                 raise ValueError(
                     f"idempotency key has {len(payload.key)} bytes, expected {IDEMPOTENCY_KEY_BYTES}"
                 )
-        if isinstance(payload, Query | OpenExport | RunImport) and math.isnan(payload.seconds):
+        if isinstance(payload, Query | StartExportRequest | RunImportRequest) and math.isnan(payload.seconds):
             raise ValueError("timeout is NaN")
     except (ValueError, TypeError, RecursionError) as error:
         raise ProtocolViolation(f"invalid message: {error}") from error

@@ -25,13 +25,13 @@ import msgspec
 
 from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.stream.codec import (
-    EMPTY_REPLY,
+    EMPTY_REPLY_FRAME_KIND,
     FRAME_HEADER_STRUCT,
     GOAWAY,
     PING,
     PONG,
-    REPLY,
-    REQUEST,
+    REPLY_FRAME_KIND,
+    REQUEST_FRAME_KIND,
     FrameParser,
     ProtocolViolation,
     WireMessage,
@@ -54,7 +54,7 @@ A raylite error that it raises becomes the reply. Any other exception ends the c
 """
 ReplyCallback = Callable[[WireMessage | Error | None], None]
 """A callback that receives a request's reply, its error, or None for an empty reply."""
-CrashCallback = Callable[[BaseException], None]
+UnexpectedErrorCallback = Callable[[BaseException], None]
 BytesLike = bytes | bytearray | memoryview
 _TIMER_RESOLUTION_SECONDS = 0.001
 """The resolution of uvloop's timers. A delayed write may be sent this much early, together with earlier ones."""
@@ -274,12 +274,12 @@ class Connection(asyncio.Protocol):
 
     def __init__(
         self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, handler: RequestHandler,
-        on_crash: CrashCallback,
+        on_crash: UnexpectedErrorCallback,
         *, write_batcher: WriteBatcher, delay: float = 0.0,
     ) -> None:  # fmt: skip
         self.peer, self.unanswered_incoming_count, self.waits_for_peer_close = peer, 0, False
         loop = self._loop = asyncio.get_running_loop()
-        self._transport, self._frame_parser, self._request_handler, self._on_crash = (
+        self._transport, self._frame_parser, self._request_handler, self._on_unexpected_error = (
             transport,
             frames,
             handler,
@@ -294,7 +294,7 @@ class Connection(asyncio.Protocol):
         self._pong_futures: dict[int, asyncio.Future[None]] = {}
         self._replies_awaiting_buffer_space: deque[tuple[int, WireMessage | None, int]] = deque()
         self._handler_tasks: dict[asyncio.Future[WireMessage | None], None] = {}
-        self._is_reading, self._is_fenced = True, False
+        self._is_reading, self._rejects_incoming_requests = True, False
         self._close_reason: str | None = None
         self._closed_future: asyncio.Future[str] = loop.create_future()
         self._transport_closed_event = asyncio.Event()
@@ -314,7 +314,7 @@ class Connection(asyncio.Protocol):
         if refusal is None:
             try:
                 self._send_buffer.queue_frame(
-                    REQUEST, self._last_outgoing_request_number + 1, message, is_request=True
+                    REQUEST_FRAME_KIND, self._last_outgoing_request_number + 1, message, is_request=True
                 )
             except Error as error:
                 refusal = error
@@ -396,7 +396,7 @@ class Connection(asyncio.Protocol):
 
         self._closed_future.add_done_callback(check)
 
-    def fence(self, actor: str, reason: str) -> None:
+    def reject_incoming_requests(self, actor: str, reason: str) -> None:
         """Stop serving the peer: reject new requests with `Unreachable`, and answer running ones with errors.
 
         Responses that are already queued are still sent, and this side can still send its own requests.
@@ -405,10 +405,10 @@ class Connection(asyncio.Protocol):
         def reject(connection: Connection, payload: WireMessage) -> None:
             raise Unreachable(actor, reason)
 
-        if not self._is_fenced:
+        if not self._rejects_incoming_requests:
             while self._replies_awaiting_buffer_space:
                 self._send_reply(*self._replies_awaiting_buffer_space.popleft())
-        self._request_handler, self._is_fenced = reject, True
+        self._request_handler, self._rejects_incoming_requests = reject, True
 
     def abort_with_requests_undelivered(self, reason: str) -> None:
         """End a connection whose peer has received nothing. Pending requests fail with `Unreachable`."""
@@ -499,13 +499,13 @@ class Connection(asyncio.Protocol):
                 and (frame := self._frame_parser.next_frame()) is not None
             ):
                 kind, number, payload = frame
-                if kind == REPLY:
+                if kind == REPLY_FRAME_KIND:
                     self._deliver_reply(
                         self._reply_waiters_by_request_number.pop(number, None), decode_wire_message(payload)
                     )
-                elif kind == REQUEST:
+                elif kind == REQUEST_FRAME_KIND:
                     self._handle_request(number, decode_wire_message(payload))
-                elif kind == EMPTY_REPLY:
+                elif kind == EMPTY_REPLY_FRAME_KIND:
                     self._deliver_reply(self._reply_waiters_by_request_number.pop(number, None), None)
                 elif kind == PONG:
                     self._deliver_reply(self._pong_futures.pop(number, None), None)
@@ -593,7 +593,7 @@ class Connection(asyncio.Protocol):
 
     def _handle_request(self, number: int, message: WireMessage) -> None:
         self.unanswered_incoming_count += 1
-        if not self._is_fenced:
+        if not self._rejects_incoming_requests:
             self._last_handled_request_number = number
         try:
             reply = self._request_handler(self, message)
@@ -626,7 +626,9 @@ class Connection(asyncio.Protocol):
             return
         self._send_or_queue_reply(number, reply)
 
-    def _send_or_queue_reply(self, number: int, reply: WireMessage | None, kind: int = REPLY) -> None:
+    def _send_or_queue_reply(
+        self, number: int, reply: WireMessage | None, kind: int = REPLY_FRAME_KIND
+    ) -> None:
         """Send a reply, or queue it while the transport's write buffer is full."""
         if self._close_reason is not None:
             return
@@ -636,10 +638,10 @@ class Connection(asyncio.Protocol):
             self._send_reply(number, reply, kind)
 
     def _send_reply(self, number: int, reply: WireMessage | None, kind: int) -> None:
-        if self._is_fenced and kind == REPLY and not isinstance(reply, Failure):
+        if self._rejects_incoming_requests and kind == REPLY_FRAME_KIND and not isinstance(reply, Failure):
             reply = error_to_failure(stopped_before_reply_error())
-        if reply is None and kind == REPLY:
-            kind = EMPTY_REPLY
+        if reply is None and kind == REPLY_FRAME_KIND:
+            kind = EMPTY_REPLY_FRAME_KIND
         try:
             self._send_buffer.queue_frame(kind, number, reply)
         except LimitExceeded as error:
@@ -662,7 +664,7 @@ class Connection(asyncio.Protocol):
 
     def _abort_and_report_crash(self, error: BaseException) -> None:
         self.abort(f"the connection was closed after an internal error: {error!r}")
-        self._on_crash(error)
+        self._on_unexpected_error(error)
 
     def _mark_closed_and_fail_requests(self, reason: str) -> None:
         """Fail every pending request: with `Unreachable` if the peer cannot have run it, and otherwise `NoReply`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from raylite.actors.stream.connection import Connection, CrashCallback, RequestHandler
+from raylite.actors.stream.connection import Connection, RequestHandler, UnexpectedErrorCallback
 from raylite.actors.stream.handshake import ACTOR_STOPPED_REASON, Identity
 
 
@@ -16,7 +16,7 @@ class ConnectionGroup:
     """
 
     def __init__(self) -> None:
-        self.is_fenced = False
+        self.rejects_incoming_requests = False
         self._actor_name = ""
         self._connections: dict[Connection, None] = {}
 
@@ -27,14 +27,14 @@ class ConnectionGroup:
         """Add a new connection before it handles any request. If the group rejects requests, so will it."""
         self._connections[connection] = None
         connection.on_closed_and_handlers_done(lambda: self._connections.pop(connection))
-        if self.is_fenced:
-            connection.fence(self._actor_name, ACTOR_STOPPED_REASON)
+        if self.rejects_incoming_requests:
+            connection.reject_incoming_requests(self._actor_name, ACTOR_STOPPED_REASON)
 
-    def fence(self, actor: str) -> None:
-        """Make all present and future connections reject requests. See `Connection.fence`."""
-        self.is_fenced, self._actor_name = True, actor
+    def reject_incoming_requests(self, actor: str) -> None:
+        """Make all present and future connections reject requests. See `Connection.reject_incoming_requests`."""
+        self.rejects_incoming_requests, self._actor_name = True, actor
         for connection in self._connections:
-            connection.fence(actor, ACTOR_STOPPED_REASON)
+            connection.reject_incoming_requests(actor, ACTOR_STOPPED_REASON)
 
     async def stop(self) -> None:
         """Close all connections, cancel their handlers and wait for them. A handler may call this."""
@@ -46,13 +46,13 @@ class ConnectionGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class LocalActor:
+class LocalActorConnectionContext:
     """The identity, request handler and connections of an actor in this process.
 
-    A host actor has one `LocalActor` for itself, and one for each primary or replica that it runs.
+    A host actor has one `LocalActorConnectionContext` for itself, and one for each primary or replica that it runs.
     """
 
     identity: Identity
-    handler: RequestHandler
-    on_crash: CrashCallback
+    request_handler: RequestHandler
+    on_crash: UnexpectedErrorCallback
     connections: ConnectionGroup = field(default_factory=ConnectionGroup)

@@ -26,7 +26,7 @@ import msgspec
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.stream.codec import (
-    AUTH_PROOF,
+    HANDSHAKE_AUTH_PROOF,
     HANDSHAKE_HELLO,
     HANDSHAKE_REFUSAL,
     HANDSHAKE_WELCOME,
@@ -181,7 +181,7 @@ class ClientHandshake:
         return _encode_handshake_frame(HANDSHAKE_HELLO, self._hello_payload)
 
     def receive(self, frame: Frame) -> tuple[Peer, bytes]:
-        """Check the server's first frame, and return the authenticated peer and the AUTH_PROOF frame to send.
+        """Check the server's first frame, and return the authenticated peer and the HANDSHAKE_AUTH_PROOF frame to send.
 
         Raises:
             Unauthorized: The server has another key.
@@ -204,7 +204,7 @@ class ClientHandshake:
         if greeting.actor_name != self._endpoint.actor:
             raise self._unreachable_error(f"the address now belongs to {greeting.actor_name}")
         return greeting.to_peer(), _encode_handshake_frame(
-            AUTH_PROOF, _compute_mac(key, b"dialler", self._hello_payload, welcome)
+            HANDSHAKE_AUTH_PROOF, _compute_mac(key, b"dialler", self._hello_payload, welcome)
         )
 
     def _unreachable_error(self, reason: str, advice: str = "") -> Error:
@@ -212,11 +212,14 @@ class ClientHandshake:
 
 
 class HandshakeRefused(Exception):
-    """The listener rejects a handshake. `response` holds the bytes, if any, to send before closing the socket."""
+    """The listener rejects a handshake.
 
-    def __init__(self, reason: str, response: bytes = b"") -> None:
+    `refusal_frame_to_send` holds the bytes, if any, to send before closing the socket.
+    """
+
+    def __init__(self, reason: str, refusal_frame_to_send: bytes = b"") -> None:
         super().__init__(reason)
-        self.response = response
+        self.refusal_frame_to_send = refusal_frame_to_send
 
 
 class ServerHandshake:
@@ -231,7 +234,10 @@ class ServerHandshake:
 
     def __init__(self, identity: Identity, find: Callable[[str], Identity | None] | None = None) -> None:
         self.expected_actor_name, self.is_multiplexed = "", False
-        self._identity, self._find_identity = identity, find or {identity.actor_name: identity}.get
+        self._identity, self._find_identity_by_actor_name = (
+            identity,
+            find or {identity.actor_name: identity}.get,
+        )
         self._hello_payload = b""
         self._welcome_payload = b""
         self._peer = Peer("", "", "")
@@ -248,17 +254,17 @@ class ServerHandshake:
     def _handle_hello(self, frame: Frame) -> bytes:
         version = _parse_protocol_version(frame)
         if version != PROTOCOL:
-            raise _refusal_error(_describe_version_mismatch(PROTOCOL, version))
+            raise _build_handshake_refused_error(_describe_version_mismatch(PROTOCOL, version))
         if frame.kind != HANDSHAKE_HELLO:
             raise ProtocolViolation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)
         greeting = _decode_greeting(hello)
         self.expected_actor_name, self.is_multiplexed = greeting.expected_actor_name, greeting.is_multiplexed
-        identity = self._find_identity(self.expected_actor_name)
+        identity = self._find_identity_by_actor_name(self.expected_actor_name)
         if identity is None and self.expected_actor_name == self._identity.actor_name:
-            raise _refusal_error(ACTOR_STOPPED_REASON)
+            raise _build_handshake_refused_error(ACTOR_STOPPED_REASON)
         if identity is None:
-            raise _refusal_error(f"the address now belongs to {self._identity.actor_name}")
+            raise _build_handshake_refused_error(f"the address now belongs to {self._identity.actor_name}")
         self._hello_payload, self._welcome_payload, self._peer = (
             hello,
             _encode_greeting(identity),
@@ -269,7 +275,7 @@ class ServerHandshake:
         )
 
     def _handle_proof(self, frame: Frame) -> Peer:
-        if frame.kind != AUTH_PROOF or frame.request_number != _MAGIC_AND_PROTOCOL_VERSION:
+        if frame.kind != HANDSHAKE_AUTH_PROOF or frame.request_number != _MAGIC_AND_PROTOCOL_VERSION:
             raise ProtocolViolation(f"handshake failed: expected PROOF, received frame kind {frame.kind}")
         if not hmac.compare_digest(bytes(frame.payload), self._compute_mac_for_sender_role(b"dialler")):
             raise HandshakeRefused(f"{self._peer.actor_name} failed authentication")
@@ -279,7 +285,7 @@ class ServerHandshake:
         return _compute_mac(self._identity.auth_key, role, self._hello_payload, self._welcome_payload)
 
 
-def _refusal_error(reason: str) -> HandshakeRefused:
+def _build_handshake_refused_error(reason: str) -> HandshakeRefused:
     return HandshakeRefused(reason, _encode_handshake_frame(HANDSHAKE_REFUSAL, reason.encode()))
 
 

@@ -18,13 +18,13 @@ from raylite.actors.stream import channel_codec as wire
 from raylite.actors.stream.channel import MultiplexedChannel
 from raylite.actors.stream.codec import PING, PONG, FrameParser, ProtocolViolation
 from raylite.actors.stream.connection import BytesLike, Connection, SendBuffer, WriteBatcher
-from raylite.actors.stream.group import LocalActor
+from raylite.actors.stream.group import LocalActorConnectionContext
 from raylite.actors.stream.handshake import Peer
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
 _ConnectionT = TypeVar("_ConnectionT", bound=Connection)
-ActorLookup = Callable[[str], LocalActor | None]
+FindLocalActorByName = Callable[[str], LocalActorConnectionContext | None]
 """A callback that looks up an actor of this process by name. It returns None unless the actor accepts connections."""
 
 MAX_CHANNELS_PER_SOCKET: Final = 16_384
@@ -57,7 +57,7 @@ class MultiplexedSocket(asyncio.Protocol):
     def __init__(
         self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, *,
         write_batcher: WriteBatcher, delay: float = 0.0,
-        find: ActorLookup | None = None,
+        find: FindLocalActorByName | None = None,
     ) -> None:  # fmt: skip
         self.peer = peer
         loop = self._loop = asyncio.get_running_loop()
@@ -95,7 +95,9 @@ class MultiplexedSocket(asyncio.Protocol):
         """The number of open channels."""
         return len(self._channels)
 
-    async def open_channel(self, actor: str, caller: LocalActor, kind: type[_ConnectionT]) -> _ConnectionT:
+    async def open_channel(
+        self, actor: str, caller: LocalActorConnectionContext, kind: type[_ConnectionT]
+    ) -> _ConnectionT:
         """Open a channel from `caller` to `actor` in the peer process. Return a connection of class `kind` on it.
 
         If `actor` owns the socket's other end, this returns at once. For a primary or replica that the peer
@@ -186,7 +188,7 @@ class MultiplexedSocket(asyncio.Protocol):
         self._buffered_bytes += size
         if size > 0 and self._buffered_bytes > MAX_BUFFERED_BYTES_PER_SOCKET:
             largest = max(self._channels.values(), key=attrgetter("buffered_bytes"))
-            largest.reset(
+            largest.close_and_notify_peer(
                 f"the connections between two processes buffered more than {MAX_BUFFERED_BYTES_PER_SOCKET:,} bytes"
             )
 
@@ -263,7 +265,7 @@ class MultiplexedSocket(asyncio.Protocol):
                 try:
                     self._handle_channel_frame(channel, kind, payload)
                 except ProtocolViolation as violation:
-                    channel.reset(f"protocol violation: {violation}")
+                    channel.close_and_notify_peer(f"protocol violation: {violation}")
         elif (
             kind == wire.OPEN_FRAME_KIND
             and self._find_actor is not None
@@ -284,7 +286,7 @@ class MultiplexedSocket(asyncio.Protocol):
         if kind == wire.DATA_FRAME_KIND:
             channel.receive(payload)
         elif kind == wire.CREDIT_FRAME_KIND:
-            channel.add_send_credit(wire.decode_credit(payload))
+            channel.add_send_credit(wire.decode_flow_control_credit(payload))
         elif kind == wire.CLOSE_FRAME_KIND:
             channel.close_without_notifying_peer(wire.decode_close_reason(payload))
         elif self._find_actor is not None:
@@ -296,7 +298,7 @@ class MultiplexedSocket(asyncio.Protocol):
             channel.close_without_notifying_peer(reason)
             channel.connection.abort_with_requests_undelivered(reason)
 
-    def _accept_channel(self, number: int, payload: memoryview, find: ActorLookup) -> None:
+    def _accept_channel(self, number: int, payload: memoryview, find: FindLocalActorByName) -> None:
         try:
             request = wire.decode_open_request(payload)
         except ProtocolViolation as violation:
@@ -320,7 +322,7 @@ class MultiplexedSocket(asyncio.Protocol):
             self.send_frame(wire.ACCEPT_FRAME_KIND, number)
 
     def _create_channel_and_connection(
-        self, number: int, local_actor: LocalActor, peer: Peer, kind: type[_ConnectionT]
+        self, number: int, local_actor: LocalActorConnectionContext, peer: Peer, kind: type[_ConnectionT]
     ) -> _ConnectionT:
         channel = self._channels[number] = MultiplexedChannel(self, number)
         frames = FrameParser(limits.MAX_FRAME_BYTES)
@@ -328,7 +330,7 @@ class MultiplexedSocket(asyncio.Protocol):
             channel,
             frames,
             peer,
-            local_actor.handler,
+            local_actor.request_handler,
             local_actor.on_crash,
             write_batcher=self._write_batcher,
         )

@@ -20,8 +20,8 @@ from typing import Any, Generic, TypeVar, cast
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import describe_exception
 from raylite.actors.stream.codec import Frame, FrameParser, ProtocolViolation, WireMessage
-from raylite.actors.stream.connection import Connection, CrashCallback, RequestHandler, WriteBatcher
-from raylite.actors.stream.group import ConnectionGroup, LocalActor
+from raylite.actors.stream.connection import Connection, RequestHandler, UnexpectedErrorCallback, WriteBatcher
+from raylite.actors.stream.group import ConnectionGroup, LocalActorConnectionContext
 from raylite.actors.stream.handshake import (
     ClientHandshake,
     Endpoint,
@@ -31,7 +31,7 @@ from raylite.actors.stream.handshake import (
     ServerHandshake,
     TlsContexts,
 )
-from raylite.actors.stream.multiplexed_socket import ActorLookup, MultiplexedSocket
+from raylite.actors.stream.multiplexed_socket import FindLocalActorByName, MultiplexedSocket
 from raylite.actors.stream.ports import listen
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -47,7 +47,11 @@ RegionDelayFunction = Callable[[str, str], float]
 def simulated_region_delay(settings: Settings) -> RegionDelayFunction | None:
     """Return a function for the one-way delay between two regions in seconds, or None if none is simulated."""
     regions = settings.regions
-    return (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000) if settings.wan else None
+    return (
+        (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000)
+        if settings.simulates_wan_latency
+        else None
+    )
 
 
 def reject_all_requests(connection: Connection, payload: WireMessage) -> None:
@@ -71,7 +75,11 @@ class _ConnectionFactory:
     write_batcher: WriteBatcher
 
     def create_connection(
-        self, local_actor: LocalActor, transport: asyncio.Transport, frames: FrameParser, peer: Peer
+        self,
+        local_actor: LocalActorConnectionContext,
+        transport: asyncio.Transport,
+        frames: FrameParser,
+        peer: Peer,
     ) -> Connection:
         """Create a `Connection` on an authenticated socket.
 
@@ -82,7 +90,7 @@ class _ConnectionFactory:
             transport,
             frames,
             peer,
-            local_actor.handler,
+            local_actor.request_handler,
             local_actor.on_crash,
             write_batcher=self.write_batcher,
             delay=self._simulated_delay_seconds(peer),
@@ -94,7 +102,7 @@ class _ConnectionFactory:
         return connection
 
     def create_multiplexed_socket(
-        self, find: ActorLookup | None, transport: asyncio.Transport, frames: FrameParser, peer: Peer
+        self, find: FindLocalActorByName | None, transport: asyncio.Transport, frames: FrameParser, peer: Peer
     ) -> MultiplexedSocket:
         """Create a `MultiplexedSocket` on an authenticated socket.
 
@@ -127,7 +135,12 @@ class Server:
     `failed_handshake_count` counts the sockets that closed before they were authenticated.
     """
 
-    def __init__(self, local_actor: LocalActor, factory: _ConnectionFactory, find_guest: ActorLookup) -> None:
+    def __init__(
+        self,
+        local_actor: LocalActorConnectionContext,
+        factory: _ConnectionFactory,
+        find_guest: FindLocalActorByName,
+    ) -> None:
         self._endpoint = Endpoint("", 0, local_actor.identity.actor_name, local_actor.identity.region)
         self._no_free_port_error: Unreachable | None = None
         self._wait_for_free_port_task: asyncio.Task[None] | None = None
@@ -145,10 +158,10 @@ class Server:
     @classmethod
     async def start(
         cls, identity: Identity, handler: RequestHandler, host: str, port: int = 0, *,
-        on_crash: CrashCallback = report_crash_to_event_loop,
+        on_crash: UnexpectedErrorCallback = report_crash_to_event_loop,
         tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
         write_batcher: WriteBatcher | None = None,
-        connections: ConnectionGroup | None = None, find_guest: ActorLookup = lambda name: None,
+        connections: ConnectionGroup | None = None, find_guest: FindLocalActorByName = lambda name: None,
         ports: range | None = None,
     ) -> Server:  # fmt: skip
         """Start and return a server that listens at the address `host`, on a free port unless `port` is given.
@@ -162,7 +175,9 @@ class Server:
         Raises OSError if the address cannot be bound.
         """
         loop = asyncio.get_running_loop()
-        local_actor = LocalActor(identity, handler, on_crash, connections or ConnectionGroup())
+        local_actor = LocalActorConnectionContext(
+            identity, handler, on_crash, connections or ConnectionGroup()
+        )
         server = cls(
             local_actor,
             _ConnectionFactory(identity.region, distance, write_batcher or WriteBatcher(loop)),
@@ -248,7 +263,7 @@ class Server:
             one.close()
         for accepted in list(self._sockets_in_handshake):
             accepted.close()
-        self._local_actor.connections.fence(self._local_actor.identity.actor_name)
+        self._local_actor.connections.reject_incoming_requests(self._local_actor.identity.actor_name)
         shared_sockets = [*self._multiplexed_sockets]
         for shared_socket in shared_sockets:
             shared_socket.close()
@@ -295,22 +310,24 @@ class Server:
             connection.waits_for_peer_close = True
             connection.handle_received_frames()
 
-    def find_actor(self, actor: str) -> LocalActor | None:
+    def find_actor(self, actor: str) -> LocalActorConnectionContext | None:
         """Return the server's own actor, or the hosted primary or replica, that has this name.
 
         Return None if there is no such actor, or if it has been fenced (told to stop serving).
         """
         own = self._local_actor
-        if own.connections.is_fenced:
+        if own.connections.rejects_incoming_requests:
             return None
         try:
             local_actor = own if actor == own.identity.actor_name else self._find_hosted_actor(actor)
         except Exception as error:  # noqa: BLE001 - a host's bug goes to on_crash, not into the event loop
             own.on_crash(error)
             return None
-        return None if local_actor is None or local_actor.connections.is_fenced else local_actor
+        return (
+            None if local_actor is None or local_actor.connections.rejects_incoming_requests else local_actor
+        )
 
-    def identity_of(self, actor: str) -> Identity | None:
+    def handshake_identity_of_actor(self, actor: str) -> Identity | None:
         """Return the named actor's handshake identity, or None if it is not here or has stopped serving."""
         local_actor = self.find_actor(actor)
         return None if local_actor is None else local_actor.identity
@@ -325,7 +342,7 @@ class _ServerHandshakeProtocol(asyncio.Protocol):
     def __init__(self, server: Server, identity: Identity) -> None:
         self._server = server
         self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
-        self._handshake = ServerHandshake(identity, server.identity_of)
+        self._handshake = ServerHandshake(identity, server.handshake_identity_of_actor)
         self._transport: asyncio.Transport | None = None
         self._handshake_timeout_timer: asyncio.TimerHandle | None = None
 
@@ -341,7 +358,7 @@ class _ServerHandshakeProtocol(asyncio.Protocol):
         try:
             self._handle_frames()
         except (ProtocolViolation, HandshakeRefused) as refusal:
-            self.close(refusal.response if isinstance(refusal, HandshakeRefused) else b"")
+            self.close(refusal.refusal_frame_to_send if isinstance(refusal, HandshakeRefused) else b"")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._cancel_timer()
@@ -378,7 +395,7 @@ class _ServerHandshakeProtocol(asyncio.Protocol):
 
 async def connect(
     identity: Identity, endpoint: Endpoint, handler: RequestHandler, *,
-    on_crash: CrashCallback = report_crash_to_event_loop,
+    on_crash: UnexpectedErrorCallback = report_crash_to_event_loop,
     tls: TlsContexts | None = None, distance: RegionDelayFunction | None = None,
     write_batcher: WriteBatcher | None = None,
     seconds: float = limits.CONNECT_TIMEOUT_SECONDS, connections: ConnectionGroup | None = None,
@@ -393,7 +410,7 @@ async def connect(
     factory = _ConnectionFactory(
         identity.region, distance, write_batcher or WriteBatcher(asyncio.get_running_loop())
     )
-    local_actor = LocalActor(identity, handler, on_crash, connections or ConnectionGroup())
+    local_actor = LocalActorConnectionContext(identity, handler, on_crash, connections or ConnectionGroup())
     return await _dial(
         ClientHandshake(identity, endpoint),
         endpoint,

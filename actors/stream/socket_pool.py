@@ -49,7 +49,7 @@ class MultiplexedSocketPool:
         round_trips: RoundTripTimeRecorder | None = None,
     ) -> None:  # fmt: skip
         self._look_up_process_endpoint, self._round_trip_recorder = locate, round_trips
-        self._connect = partial(
+        self._connect_to_endpoint = partial(
             connect_multiplexed_socket, identity, tls=tls, distance=distance, write_batcher=write_batcher
         )
         self._sockets_by_endpoint: dict[Endpoint, MultiplexedSocket] = {}
@@ -112,7 +112,7 @@ class MultiplexedSocketPool:
         try:
             if isinstance(process, str):
                 return await self.socket_to_endpoint(await self._look_up_process_endpoint(process))
-            shared_socket = await self._connect(process)
+            shared_socket = await self._connect_to_endpoint(process)
         except Error as error:
             return error
         self._sockets_by_endpoint[process] = self._sockets_by_process_name[process.actor] = shared_socket

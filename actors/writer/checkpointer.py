@@ -7,7 +7,7 @@ from functools import partial
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.scheduler.read_pool import ReadPool
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.writer import Writer, WriterState
 from raylite.policies import limits
@@ -29,19 +29,23 @@ class Checkpointer:
         writer: Writer,
         reads: ReadPool,
         leader: Leader,
-        spawn: SpawnTask,
+        spawn: SpawnTaskCallback,
     ) -> None:
         self.disk_full_error: StorageFull | None = None
         self._database_name, self._database_file, self._writer, self._read_pool = name, file, writer, reads
         self._leader_state, self._spawn_task = leader, spawn
-        self._is_running = False
+        self._is_checkpoint_in_progress = False
 
     def wal_limit_error(self) -> StorageFull | Overloaded | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
         size = self._database_file.wal_bytes
         if size < limits.WAL_PAUSE_BYTES:
             return None
-        bound = limits.WAL_SNAPSHOT_BYTES if self._read_pool.pins_wal else self._database_file.wal_limit_bytes
+        bound = (
+            limits.WAL_SNAPSHOT_BYTES
+            if self._read_pool.may_block_wal_restart
+            else self._database_file.wal_limit_bytes
+        )
         if size < bound:
             return None
         what = (
@@ -52,13 +56,13 @@ class Checkpointer:
 
     def start_if_due(self) -> None:
         """Make a checkpoint the writer's next job, if the WAL is large and no entry waits for a quorum."""
-        if self._database_file.wal_bytes < limits.WAL_CHECKPOINT_BYTES or self._is_running:
+        if self._database_file.wal_bytes < limits.WAL_CHECKPOINT_BYTES or self._is_checkpoint_in_progress:
             return
         if (
             not self._leader_state.commit_index.uncommitted_chunk_count
             and self._writer.state is not WriterState.CLOSED
         ):
-            self._is_running, committed = True, self._leader_state.commit_position
+            self._is_checkpoint_in_progress, committed = True, self._leader_state.commit_position
             self._spawn_task(
                 self._await_checkpoint(
                     self._writer.run_maintenance(partial(self._database_file.checkpoint, committed)),
@@ -83,5 +87,5 @@ class Checkpointer:
         if self.wal_limit_error() is None:
             self._writer.resume_after_checkpoint()
         await asyncio.sleep(pause)
-        self._is_running = False
+        self._is_checkpoint_in_progress = False
         self.start_if_due()

@@ -23,12 +23,12 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.memory import MemoryBudget
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
-from raylite.actors.sqlite.engine import Engine, ExtensionFactories
+from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_file_integrity_and_digest
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, must_store_outcome
+from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome, must_store_outcome
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -53,12 +53,12 @@ class JobResult(msgspec.Struct, frozen=True):
     """The result of a write job or a read, with the log position that must be committed before the response.
 
     Attributes:
-        position: The newest log entry that the job may have seen.
+        newest_seen_log_position: The newest log entry that the job may have seen.
         created_log_entry: Whether the job, or an earlier attempt with the same idempotency key, created a log entry.
     """
 
     execution_result: ExecutionResult
-    position: Bookmark
+    newest_seen_log_position: Bookmark
     created_log_entry: bool
 
 
@@ -78,7 +78,7 @@ class PrimaryDatabaseFile:
         deliver: Callable[[Sequence[NewlyWrittenChunk]], None],
         config: Config = DEFAULT_CONFIG,
         *,
-        extensions: ExtensionFactories,
+        extensions: EngineExtensionFactories,
         cached_statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         """Open the file. `deliver` gets every new log chunk in order, even if the write's client no longer waits."""
@@ -173,7 +173,7 @@ class PrimaryDatabaseFile:
         )
         self._running_queries = [query for query, one in zip(queries, stored, strict=True) if one is None]
         try:
-            with self.memory_budget.track_usage(self.engine):
+            with self.memory_budget.track_query_memory(self.engine):
                 executions = (
                     self.engine.execute_group_commit(self._running_queries, seconds)
                     if self._running_queries
@@ -226,7 +226,7 @@ class PrimaryDatabaseFile:
     def run_on_write_connection(self, write: Callable[[Engine], ExecutionResult]) -> JobResult:
         """Call `write` with the write connection's `Engine`, within the memory budget, and return its result."""
         before = self._log_entry_writer.last_chunk_position
-        with self.memory_budget.track_usage(self.engine):
+        with self.memory_budget.track_query_memory(self.engine):
             return self.build_job_result(write(self.engine), before)
 
     def replace_database_content(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
@@ -241,10 +241,12 @@ class PrimaryDatabaseFile:
 
     def snapshot(self) -> tuple[Snapshot, JobResult]:
         """Return a snapshot of the database, and a `JobResult` with the log position at which it was taken."""
-        first_page = self._wal_reader.first_page() or os.pread(self._database_fd, PAGE_SIZE, 0)
+        committed_page_one = self._wal_reader.committed_page_one() or os.pread(
+            self._database_fd, PAGE_SIZE, 0
+        )
         result = JobResult(ExecutionResult([], False), self._log_entry_writer.last_chunk_position, False)
         return self._open_snapshots.add(
-            Snapshot(self.database_path, first_page, lambda: self._wal_reader.used_wal_bytes)
+            Snapshot(self.database_path, committed_page_one, lambda: self._wal_reader.used_wal_bytes)
         ), result
 
     def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
@@ -298,7 +300,7 @@ class PrimaryDatabaseFile:
         if frames != copied:
             return self._wal_reader.used_wal_bytes
         self._file_generation.set_applied_position(committed, self._idempotency_keys)
-        self._wal_reader.on_checkpoint()
+        self._wal_reader.reset_used_wal_bytes()
         return self._wal_reader.used_wal_bytes
 
     def check_integrity(self, actor: str, region: str) -> DatabaseFileCheck:
@@ -334,7 +336,7 @@ class PrimaryDatabaseFile:
             0,
         )
         if stored is not None:
-            return JobResult(decode_outcome(stored), tail, True)
+            return JobResult(decode_write_outcome(stored), tail, True)
         with contextlib.suppress(BookmarkError):
             since = Bookmark.parse(query.since)
             sequence = since.sequence if since.history == tail.history else 0
@@ -350,7 +352,7 @@ class PrimaryDatabaseFile:
         They go into the next log entry. The log entries of a multi-statement script carry no results.
         """
         notes = [
-            query.key + encode_outcome(execution)
+            query.key + encode_write_outcome(execution)
             for query, execution in zip(self._running_queries, executions, strict=bool(executions))
             if query.key and (execution.wrote or query.repeated)
         ]

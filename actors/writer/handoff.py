@@ -21,7 +21,7 @@ class LogChunkHandoffQueue:
     def __init__(self, deliver: Callable[[Sequence[NewlyWrittenChunk]], None]) -> None:
         self._on_new_log_chunks, self._is_closed = deliver, False
         self._pending_chunks: deque[Sequence[NewlyWrittenChunk]] = deque()
-        self._put_allowed_event = machine.current_machine.new_event()
+        self._put_allowed_event = machine.current_machine.new_threading_event()
         self._put_allowed_event.set()
 
     @property
@@ -43,7 +43,7 @@ class LogChunkHandoffQueue:
         if (
             leader
             and not self._is_closed
-            and leader.chunk_window.end_ordinal - leader.commit_index.quorum_acked_chunk_ordinal
+            and leader.chunk_window.end_chunk_ordinal - leader.commit_index.quorum_acked_chunk_ordinal
             > limits.MAX_UNCOMMITTED_LOG_CHUNKS
         ):
             self._put_allowed_event.clear()

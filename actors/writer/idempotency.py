@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.sqlite.result_limits import row_bytes
+from raylite.actors.sqlite.result_limits import estimate_row_bytes
 from raylite.policies import errors
 from raylite.policies.errors import (
     Corrupt,
@@ -41,11 +41,11 @@ def must_store_outcome(execution: ExecutionResult) -> bool:
 
 class _StoredWriteOutcome(msgspec.Struct, frozen=True, array_like=True):
     results: list[Rows]
-    wrote: bool
+    wrote_to_database: bool
     error: tuple[str, tuple[str | int | float, ...]] | None
 
 
-def encode_outcome(execution: ExecutionResult) -> bytes:
+def encode_write_outcome(execution: ExecutionResult) -> bytes:
     """Encode a write's result or error for its log entry, from which a retry of the write is answered.
 
     A result that is larger than `OUTCOME_BYTES` is replaced by the error `OutcomeNotKept`.
@@ -53,7 +53,7 @@ def encode_outcome(execution: ExecutionResult) -> bytes:
     results, error = execution.results, execution.error
     size = sum([_RESULT_OVERHEAD_BYTES + sum(map(len, one.columns)) for one in results])
     for row in chain.from_iterable([one.rows for one in results]):
-        size += row_bytes(row)
+        size += estimate_row_bytes(row)
         if size > OUTCOME_BYTES:
             break
     if size > OUTCOME_BYTES:
@@ -63,14 +63,16 @@ def encode_outcome(execution: ExecutionResult) -> bytes:
     )
 
 
-def decode_outcome(encoded: bytes) -> ExecutionResult:
+def decode_write_outcome(encoded: bytes) -> ExecutionResult:
     """Decode a write's result or error as the log stores it. Raises `Corrupt` if the bytes are invalid."""
     try:
         outcome = msgspec.msgpack.decode(encoded, type=_StoredWriteOutcome)
         for one in outcome.results:
             check_value_types(one.rows)
         return ExecutionResult(
-            outcome.results, outcome.wrote, errors.decode(*outcome.error) if outcome.error else None
+            outcome.results,
+            outcome.wrote_to_database,
+            errors.decode(*outcome.error) if outcome.error else None,
         )
     except (ValueError, TypeError, RecursionError) as error:
         raise Corrupt(

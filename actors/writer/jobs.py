@@ -19,7 +19,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
 from raylite.policies.query import Failure, Mode, Query
 
-RequeueCallback = Callable[[Error | None], None]
+RequeueWaitingJobsCallback = Callable[[Error | None], None]
 """A callback that resumes write jobs that waited for a resource, such as a process to run their functions in.
 
 It puts the jobs at the front of the writer's queue, or fails them with the given error.
@@ -52,8 +52,13 @@ class InteractiveTransaction:
         end_reason: Why the transaction ended or must end, or "".
     """
 
-    def __init__(self, name: str, caller: Connection | None, first: Query, job: WriteJob) -> None:
-        self.name, self.client_connection, self.first_query, self.latest_query_job = name, caller, first, job
+    def __init__(self, transaction_id: str, caller: Connection | None, first: Query, job: WriteJob) -> None:
+        self.transaction_id, self.client_connection, self.first_query, self.latest_query_job = (
+            transaction_id,
+            caller,
+            first,
+            job,
+        )
         self.state = TransactionState.BUSY
         self.deadline = self.idle_deadline = math.inf
         self.timeout_timer: asyncio.TimerHandle | None = None
@@ -103,7 +108,7 @@ class WriteJob(ScheduledRequest):
         jobs: Sequence[WriteJob],
         file: PrimaryDatabaseFile,
         refusal: Error | None,
-        wake: RequeueCallback,
+        wake: RequeueWaitingJobsCallback,
     ) -> GroupCommit | None:
         """Return the `GroupCommit` that runs `jobs` as one group commit. This job is the first of them.
 
@@ -124,7 +129,7 @@ class WriteJob(ScheduledRequest):
         return failure
 
 
-JobFactory = Callable[[Query, float, float], WriteJob]
+WriteJobFactory = Callable[[Query, float, float], WriteJob]
 """Creates the job for a client's query from its arrival time and its timeout, or raises to reject the query."""
 
 
@@ -173,7 +178,7 @@ class InternalWriteJob(WriteJob):
         super().__init__(Query("", Mode.MANY, (), bookmark, seconds), boottime(), seconds)
 
 
-class JobRunner(Protocol):
+class InternalWriteJobRunner(Protocol):
     """The interface through which a feature, such as import, runs an `InternalWriteJob` on a primary.
 
     `run` and `track_query_once_primary_is_open` raise `NotPrimary` if the primary is not open, or if the

@@ -8,7 +8,7 @@ from typing import Final
 from raylite.actors.sqlite.authorizer import may_use_statement_cache
 from raylite.actors.sqlite.execution import GroupCommitRolledBack
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
-from raylite.actors.writer.jobs import GroupCommit, RequeueCallback, WriteJob
+from raylite.actors.writer.jobs import GroupCommit, RequeueWaitingJobsCallback, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.query import Mode, Query
@@ -61,7 +61,7 @@ class QueryJob(WriteJob):
         jobs: Sequence[WriteJob],
         file: PrimaryDatabaseFile,
         refusal: Error | None,
-        wake: RequeueCallback,
+        wake: RequeueWaitingJobsCallback,
     ) -> GroupCommit:
         """Return a `QueryGroupCommit` that commits the queries of `jobs` in one transaction."""
         return QueryGroupCommit(jobs, file)

@@ -14,7 +14,7 @@ from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, TransactionLost
-from raylite.policies.lru import SqlCache
+from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.query import Mode, Query, Statement
 
 _UNKNOWN_TRANSACTION_REASON = (
@@ -37,7 +37,9 @@ class TransactionManager:
             config,
         )
         self._open_transactions: dict[str, InteractiveTransaction] = {}
-        self._end_reasons_by_transaction_id: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
+        self._end_reasons_by_transaction_id: BoundedStringKeyCache[str] = BoundedStringKeyCache(
+            limits.WAITING_QUERIES
+        )
         self._clients_watched_for_disconnect: set[Connection] = set()
 
     def attach_job_to_transaction(self, job: WriteJob, caller: Connection | None) -> None:
@@ -94,7 +96,7 @@ class TransactionManager:
         if transaction.timeout_timer is None:
             self._set_timeout_timer(transaction)
 
-    def keep_alive(self, transaction: InteractiveTransaction) -> None:
+    def restart_idle_timeout(self, transaction: InteractiveTransaction) -> None:
         """Restart the idle timeout, because the client is reading a cursor of the transaction."""
         if transaction.state is TransactionState.IDLE:
             transaction.idle_deadline = min(
@@ -120,7 +122,7 @@ class TransactionManager:
             if one.state is TransactionState.IDLE
         ]
 
-    def cancel(self, number: int) -> None:
+    def cancel_by_query_id(self, number: int) -> None:
         """Roll back the open transaction whose first query has the id `number`, as `raylite queries` shows it."""
         for transaction in [
             one for one in self._open_transactions.values() if one.first_query.number == number
@@ -178,6 +180,6 @@ class TransactionManager:
         if transaction.timeout_timer is not None:
             transaction.timeout_timer.cancel()
         transaction.state, transaction.end_reason = TransactionState.ENDED, transaction.end_reason or reason
-        del self._open_transactions[transaction.name]
-        self._end_reasons_by_transaction_id.put(transaction.name, transaction.end_reason)
+        del self._open_transactions[transaction.transaction_id]
+        self._end_reasons_by_transaction_id.put(transaction.transaction_id, transaction.end_reason)
         self._database_idle_timer.adjust_operations_in_progress(-1)

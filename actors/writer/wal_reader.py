@@ -19,8 +19,8 @@ from raylite.actors.storage.wal_format import (
     FRAME_HEADER_BYTES,
     FRAME_HEADER_STRUCT,
     FRAMES_PER_IO_BATCH,
-    HEADER_BYTES,
     PAGE_SIZE,
+    WAL_HEADER_BYTES,
     WalHeader,
     frame_offset,
 )
@@ -47,7 +47,7 @@ class _RecentFrames(msgspec.Struct, frozen=True):
     """A cache of the raw WAL frames from number `first_frame_number` on."""
 
     first_frame_number: int
-    data: bytes
+    raw_frame_bytes: bytes
 
 
 class WalReader:
@@ -62,7 +62,7 @@ class WalReader:
         self._fd = -1
         self._header_bytes: bytes = b""
         self._header = WalHeader("little", 0, b"")
-        self._committed_frame_count, self._committed_end_offset = 0, HEADER_BYTES
+        self._committed_frame_count, self._committed_end_offset = 0, WAL_HEADER_BYTES
         self._page_one_frame_number = 0
         self._recent_frames = _RecentFrames(1, b"")
         self.used_wal_bytes = 0
@@ -122,8 +122,8 @@ class WalReader:
         """
         recent = self._recent_frames
         offset = (frame - recent.first_frame_number) * FRAME_BYTES + FRAME_HEADER_BYTES
-        if 0 <= offset < len(recent.data):
-            return recent.data[offset : offset + PAGE_SIZE]
+        if 0 <= offset < len(recent.raw_frame_bytes):
+            return recent.raw_frame_bytes[offset : offset + PAGE_SIZE]
         page = os.pread(self._fd, PAGE_SIZE, frame_offset(frame) + FRAME_HEADER_BYTES)
         if len(page) != PAGE_SIZE:
             raise Corrupt(
@@ -131,16 +131,16 @@ class WalReader:
             )
         return page
 
-    def first_page(self) -> bytes | None:
+    def committed_page_one(self) -> bytes | None:
         """Return the last committed page 1, or None if it is only in the database file.
 
         Call this on the write connection's thread.
         """
-        if self._page_one_frame_number and os.pread(self._fd, HEADER_BYTES, 0) == self._header_bytes:
+        if self._page_one_frame_number and os.pread(self._fd, WAL_HEADER_BYTES, 0) == self._header_bytes:
             return self.read_page(self._page_one_frame_number)
         return None
 
-    def on_checkpoint(self) -> None:
+    def reset_used_wal_bytes(self) -> None:
         """Reset `used_wal_bytes` to 0 after a complete checkpoint.
 
         The next commit sets it to that commit's end offset.
@@ -161,9 +161,9 @@ class WalReader:
     def _load_header(self) -> None:
         if self._fd < 0:
             self._fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
-        raw = os.pread(self._fd, HEADER_BYTES, 0)
+        raw = os.pread(self._fd, WAL_HEADER_BYTES, 0)
         if raw != self._header_bytes:
             self._header = WalHeader.decode(raw)
             self._header_bytes, self._recent_frames = raw, _RecentFrames(1, b"")
-            self._committed_frame_count, self._committed_end_offset = 0, HEADER_BYTES
+            self._committed_frame_count, self._committed_end_offset = 0, WAL_HEADER_BYTES
             self._page_one_frame_number = 0

@@ -24,7 +24,7 @@ from raylite.actors.scheduler.request import (
     ScheduledRequest,
 )
 from raylite.actors.scheduler.watchdog import interrupt_overdue_statement
-from raylite.actors.scheduler.workers import DatabaseWorkers, resolve_future_from_job
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads, resolve_future_from_job
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.jobs import GroupCommit, InteractiveTransaction, WriteJob
@@ -68,7 +68,7 @@ WRITER_TRANSITIONS: Final = {
 }
 
 
-class WriterOwner(Protocol):
+class WriterToPrimaryCallbacks(Protocol):
     """The callbacks through which a `Writer` reports results to its primary, and asks whether writes are allowed."""
 
     def on_write_finished(self, job: WriteJob, result: JobResult) -> None:
@@ -93,7 +93,7 @@ class WriterOwner(Protocol):
     def on_statement_stuck(self, error: Error) -> None:
         """Stop the primary, because a timed-out SQL statement keeps running although it was interrupted."""
 
-    def crash(self, error: BaseException) -> None:
+    def crash_primary_on_bug(self, error: BaseException) -> None:
         """Crash the primary after an unexpected exception, which indicates a bug.
 
         If the primary shares a host process with other databases, the process keeps running. This method and
@@ -122,24 +122,24 @@ class Writer:
         self,
         name: str,
         file: PrimaryDatabaseFile,
-        workers: DatabaseWorkers,
+        workers: DatabaseWorkerThreads,
         handoff: LogChunkHandoffQueue,
-        owner: WriterOwner,
+        owner: WriterToPrimaryCallbacks,
         transaction_seconds: float,
     ) -> None:
-        self._database_name, self._database_file, self._worker_threads, self._owner = (
+        self._database_name, self._database_file, self._worker_threads, self._primary_callbacks = (
             name,
             file,
             workers,
             owner,
         )
-        self._chunk_handoff, self._transaction_timeout_seconds = handoff, transaction_seconds
+        self._log_chunk_handoff_queue, self._transaction_timeout_seconds = handoff, transaction_seconds
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
         self.open_transaction: InteractiveTransaction | None = None
         self.has_commit_missing_from_log = False
-        self._queue = RequestQueue[WriteJob](self._on_queue_timeout)
-        self._priority_queue = RequestQueue[WriteJob](self._on_queue_timeout)
+        self._write_job_queue = RequestQueue[WriteJob](self._on_queue_timeout)
+        self._high_priority_job_queue = RequestQueue[WriteJob](self._on_queue_timeout)
         self._awaiting_checkpoint_queue = RequestQueue[WriteJob](self._on_checkpoint_wait_timeout)
         self._jobs_awaiting_group_resource = RequestQueue[WriteJob](self._on_resource_wait_timeout)
         self._running_group_commit: GroupCommit | None = None
@@ -160,40 +160,42 @@ class Writer:
         return self._running_jobs is not None
 
     def submit(self, job: WriteJob) -> None:
-        """Queue a job. The `WriterOwner` gets its result or error, possibly before this method returns."""
+        """Queue a job. The `WriterToPrimaryCallbacks` gets its result or error, possibly before this method returns."""
         query, limit = job.query, limits.WAITING_QUERIES
         if self.state is WriterState.CLOSED:
-            self._owner.fail_request(job, self._closed_error())
+            self._primary_callbacks.fail_request(job, self._build_writer_closed_error())
         elif query.mode is Mode.SETTLE or (
             self.open_transaction is not None and job.transaction is self.open_transaction
         ):
-            self._priority_queue.push(job)
+            self._high_priority_job_queue.push(job)
             self._start_queued_jobs()
         elif (
-            len(self._queue) + len(self._awaiting_checkpoint_queue) + len(self._jobs_awaiting_group_resource)
+            len(self._write_job_queue)
+            + len(self._awaiting_checkpoint_queue)
+            + len(self._jobs_awaiting_group_resource)
             >= limit
             and not query.repeated
         ):
             # A retry is exempt, because only the writer can tell its client the outcome of the write.
             what = f"the write queue of database {self._database_name!r} is full ({limit:,} writes)"
-            self._owner.fail_request(job, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT))
+            self._primary_callbacks.fail_request(job, Overloaded(what, limit, SEE_QUERIES_COMMAND_HINT))
         elif job.may_join_group_commit:
             job.group_commit_wait_deadline = boottime() + limits.GROUP_COMMIT_WAIT_SECONDS
-            self._queue.push(job)
-            if len(self._queue) == 1:  # jobs that arrived together join the group first
+            self._write_job_queue.push(job)
+            if len(self._write_job_queue) == 1:  # jobs that arrived together join the group first
                 self.start_next_job_soon()
         else:
-            self._queue.push(job)
+            self._write_job_queue.push(job)
             self._start_queued_jobs()
 
     def reject_if_queued(self, job: WriteJob, error: Error) -> None:
         """Remove a job from the queue and fail it with `error`. Do nothing if it is no longer queued."""
         if (
-            self._queue.remove(job)
-            or self._priority_queue.remove(job)
+            self._write_job_queue.remove(job)
+            or self._high_priority_job_queue.remove(job)
             or self._awaiting_checkpoint_queue.remove(job)
         ):
-            self._owner.fail_request(job, error)
+            self._primary_callbacks.fail_request(job, error)
             self.start_next_job_soon()
 
     def run_maintenance(self, function: Callable[[], _ResultT]) -> asyncio.Future[_ResultT]:
@@ -203,7 +205,7 @@ class Writer:
         """
         future: asyncio.Future[_ResultT] = self._loop.create_future()
         if self.state is WriterState.CLOSED:
-            future.set_exception(self._closed_error())
+            future.set_exception(self._build_writer_closed_error())
         else:
             self._maintenance_queue.append((function, future))
             self._loop.call_soon(self._start_queued_jobs)
@@ -223,12 +225,12 @@ class Writer:
     def resume_after_checkpoint(self) -> None:
         """Requeue the writes that waited for a checkpoint, ahead of newer jobs."""
         for job in reversed(self._awaiting_checkpoint_queue.drain()):
-            self._queue.push(job, front=True)
+            self._write_job_queue.push(job, front=True)
         self.start_next_job_soon()
 
     def start_next_job_soon(self) -> None:
         """Try to start the next queued job, once the event loop has handled its current events."""
-        if self._queue:
+        if self._write_job_queue:
             self._loop.call_soon(self._start_queued_jobs)
 
     def stop(self) -> None:
@@ -240,22 +242,25 @@ class Writer:
         if self._group_commit_wait_timer is not None:
             self._group_commit_wait_timer.cancel()
         for queue in (
-            self._priority_queue,
+            self._high_priority_job_queue,
             self._awaiting_checkpoint_queue,
             self._jobs_awaiting_group_resource,
-            self._queue,
+            self._write_job_queue,
         ):
             for job in queue.drain():
-                self._owner.fail_request(job, self._closed_error())
+                self._primary_callbacks.fail_request(job, self._build_writer_closed_error())
         if self._running_group_commit is not None:
             self._running_group_commit.interrupt()
         while self._maintenance_queue:
             future = self._maintenance_queue.popleft()[1]
             if not future.done():
-                future.set_exception(self._closed_error())
+                future.set_exception(self._build_writer_closed_error())
 
     async def interrupt_and_wait(self) -> None:
-        """Interrupt a running job and wait for it to end. The `WriterOwner` is told if the job cannot be stopped."""
+        """Interrupt a running job and wait for it to end.
+
+        The `WriterToPrimaryCallbacks` is told if the job cannot be stopped.
+        """
 
         def has_ended() -> bool:
             if self._running_jobs:  # maintenance is never interrupted
@@ -278,13 +283,13 @@ class Writer:
             while self.state in (WriterState.IDLE, WriterState.IN_TRANSACTION) and self._start_next_job():
                 pass
         except Exception as error:  # noqa: BLE001 - the loop would only log it, and jobs would wait for ever
-            self._owner.crash(error)
+            self._primary_callbacks.crash_primary_on_bug(error)
         finally:
             self._is_starting_queued_jobs = False
 
     def _start_next_job(self) -> bool:
-        if (job := self._priority_queue.first()) is not None:
-            self._priority_queue.remove(job)
+        if (job := self._high_priority_job_queue.first()) is not None:
+            self._high_priority_job_queue.remove(job)
             self._start_single_job(job, None)
         elif self.open_transaction is not None:
             if not self.open_transaction.end_reason:
@@ -294,26 +299,30 @@ class Writer:
             function, future = self._maintenance_queue.popleft()
             if not future.cancelled():
                 self._run_on_write_connection((), function, partial(resolve_future_from_job, future))
-        elif (job := self._queue.first()) is not None:
+        elif (job := self._write_job_queue.first()) is not None:
             return self._start_head_of_queue(job)
         else:
             return False
         return True
 
     def _start_head_of_queue(self, head: WriteJob) -> bool:
-        now, wal_refusal = boottime(), self._owner.wal_limit_error()
+        now, wal_refusal = boottime(), self._primary_callbacks.wal_limit_error()
         if now >= head.deadline:  # the queue's timer is late
-            self._queue.remove(head)
+            self._write_job_queue.remove(head)
             self._on_queue_timeout(head)
             return True
         if wal_refusal is not None and (head.transaction is not None or head.requires_group_commit):
             # A transaction or a group cannot pause once it has begun.
-            self._queue.remove(head)
+            self._write_job_queue.remove(head)
             self._awaiting_checkpoint_queue.push(head)
             return True
         group = [head]
-        if head.may_join_group_commit and wal_refusal is None and self._owner.write_rejection_error() is None:
-            if now < head.group_commit_wait_deadline and self._owner.is_awaiting_quorum():
+        if (
+            head.may_join_group_commit
+            and wal_refusal is None
+            and self._primary_callbacks.write_rejection_error() is None
+        ):
+            if now < head.group_commit_wait_deadline and self._primary_callbacks.is_awaiting_quorum():
                 if self._group_commit_wait_timer is None:
                     self._group_commit_wait_timer = self._loop.call_later(
                         head.group_commit_wait_deadline - now, self._end_group_commit_wait, head
@@ -322,7 +331,7 @@ class Writer:
             kind = head.group_commit_compatibility_key
             candidates = [
                 one
-                for one in islice(self._queue, limits.MAX_GROUP_COMMIT_QUERIES)
+                for one in islice(self._write_job_queue, limits.MAX_GROUP_COMMIT_QUERIES)
                 if one.group_commit_compatibility_key == kind
             ]
             group = [*takewhile(lambda one: one.may_join_group_commit and now < one.deadline, candidates)]
@@ -330,7 +339,7 @@ class Writer:
             self._group_commit_wait_timer.cancel()
             self._group_commit_wait_timer = None
         for job in group:
-            self._queue.remove(job)
+            self._write_job_queue.remove(job)
         if len(group) > 1 or head.requires_group_commit:
             self._start_group_commit(group)
         else:
@@ -345,7 +354,7 @@ class Writer:
 
     def _start_single_job(self, job: WriteJob, wal_refusal: Error | None) -> None:
         file, deadline = self._database_file, job.deadline
-        refusal = self._owner.write_rejection_error() or wal_refusal
+        refusal = self._primary_callbacks.write_rejection_error() or wal_refusal
         if (transaction := job.transaction) is not None:
             self.open_transaction = transaction
             transaction.deadline = min(transaction.deadline, boottime() + self._transaction_timeout_seconds)
@@ -361,7 +370,9 @@ class Writer:
 
         is_short = self._allows_jobs_on_event_loop and job.may_run_on_event_loop(file)
         inline = (
-            is_short and self._worker_threads.may_block_event_loop and not self._chunk_handoff.would_block
+            is_short
+            and self._worker_threads.may_block_event_loop
+            and not self._log_chunk_handoff_queue.would_block
         )
         self._run_on_write_connection(
             (job,), run, partial(self._on_job_ended, job, wal_refusal), inline=inline
@@ -369,7 +380,10 @@ class Writer:
 
     def _start_group_commit(self, jobs: Sequence[WriteJob]) -> None:
         group = self._running_group_commit = jobs[0].create_group_commit(
-            jobs, self._database_file, self._owner.write_rejection_error(), self._on_group_resource_ready
+            jobs,
+            self._database_file,
+            self._primary_callbacks.write_rejection_error(),
+            self._on_group_resource_ready,
         )
         if group is None:
             for job in jobs:
@@ -381,10 +395,10 @@ class Writer:
         waiting = self._jobs_awaiting_group_resource.drain()
         if error is not None:
             for job in waiting:
-                self._owner.fail_request(job, error)
+                self._primary_callbacks.fail_request(job, error)
             return
         for job in reversed(waiting):
-            self._queue.push(job, front=True)
+            self._write_job_queue.push(job, front=True)
         self._start_queued_jobs()
 
     def _run_on_write_connection(
@@ -397,7 +411,8 @@ class Writer:
     ) -> None:
         def done(work: ThreadJob[_ResultT]) -> None:
             self._running_jobs = None
-            self._chunk_handoff.flush()  # new log entries reach the core before the responses that wait for them
+            # New log entries reach the core before the responses that wait for them.
+            self._log_chunk_handoff_queue.flush()
             if not self._database_file.engine.in_transaction:
                 self.open_transaction = None
             self._apply_state_transition(
@@ -419,10 +434,10 @@ class Writer:
         try:
             result = work.result()
         except Exception as error:  # noqa: BLE001 - `_handle_job_error` raises what is not a raylite error
-            self._owner.fail_request(job, self._handle_job_error(error))
+            self._primary_callbacks.fail_request(job, self._handle_job_error(error))
             return
         if wal_refusal is None or result.execution_result.error is not wal_refusal:
-            self._owner.on_write_finished(job, result)
+            self._primary_callbacks.on_write_finished(job, result)
         elif self._prepare_for_requeue(job):
             self._awaiting_checkpoint_queue.push(job)
 
@@ -434,12 +449,12 @@ class Writer:
         except Exception as error:  # noqa: BLE001 - as in `_on_job_ended`
             cause = self._handle_job_error(error)
             for job in group.jobs:
-                self._owner.fail_request(job, OutcomeUnknown(self._database_name, cause.summary))
+                self._primary_callbacks.fail_request(job, OutcomeUnknown(self._database_name, cause.summary))
             return
         if group.rollback_cause is not None:
             self._stop_if_commit_missing_from_log(group.rollback_cause)
         for job, result in group.finished_jobs:
-            self._owner.on_write_finished(job, result)
+            self._primary_callbacks.on_write_finished(job, result)
         if len(group.finished_jobs) < len(group.jobs):
             for job in group.jobs_to_run_alone:
                 job.may_join_group_commit = False
@@ -449,14 +464,14 @@ class Writer:
         for job in last_first:
             if self._prepare_for_requeue(job):
                 job.group_commit_wait_deadline = 0.0
-                self._queue.push(job, front=True)
+                self._write_job_queue.push(job, front=True)
 
     def _prepare_for_requeue(self, job: WriteJob) -> bool:
         if job.is_finished:
             return False
         job.apply_event(RequestEvent.REQUEUE)
         if self.state is WriterState.CLOSED:
-            self._owner.fail_request(job, self._closed_error())
+            self._primary_callbacks.fail_request(job, self._build_writer_closed_error())
         return not job.is_finished
 
     def _on_rollback_ended(self, work: ThreadJob[None]) -> None:
@@ -465,7 +480,7 @@ class Writer:
         except Exception as error:  # noqa: BLE001 - the connection may still hold uncommitted changes
             self.has_commit_missing_from_log = True
             self.stop()
-            self._owner.report_corruption(error)
+            self._primary_callbacks.report_corruption(error)
 
     def _handle_job_error(self, error: Exception) -> Error:
         self._stop_if_commit_missing_from_log(error)
@@ -477,10 +492,10 @@ class Writer:
         if self._database_file.has_commit_missing_from_log:
             self.has_commit_missing_from_log = True
             self.stop()
-            self._owner.report_corruption(error)
+            self._primary_callbacks.report_corruption(error)
 
     def _poll_running_job(self) -> None:
-        self._chunk_handoff.flush()  # a script or a large transaction produces log entries while it runs
+        self._log_chunk_handoff_queue.flush()  # a script or a large transaction produces log entries while it runs
         if self._running_group_commit is not None:
             self._requeue_at_front(self._running_group_commit.take_unstarted_jobs())
         error = interrupt_overdue_statement(self._database_file.engine)
@@ -490,16 +505,16 @@ class Writer:
         if len(running) > 1 and boottime() < max(one.deadline for one in running) + limits.STUCK_SECONDS:
             return  # a group is interrupted early, but its queries have their own timeouts
         self._worker_threads.mark_job_stuck()
-        self._owner.on_statement_stuck(error)  # from here on no log entry leaves this process
+        self._primary_callbacks.on_statement_stuck(error)  # from here on no log entry leaves this process
         self.stop()
         reason = f"another query that was to commit together with this one failed: {error.summary}"
         for job in running:
             if job.query.mode is Mode.SCRIPT:  # its earlier statements have committed
-                self._owner.fail_request(job, OutcomeUnknown(self._database_name, error.summary))
+                self._primary_callbacks.fail_request(job, OutcomeUnknown(self._database_name, error.summary))
             elif len(running) == 1 or job.query is self._database_file.engine.running_query:
-                self._owner.fail_request(job, error)
+                self._primary_callbacks.fail_request(job, error)
             else:
-                self._owner.fail_request(job, Unreachable("the primary", reason))
+                self._primary_callbacks.fail_request(job, Unreachable("the primary", reason))
 
     def _apply_state_transition(self, event: WriterEvent) -> None:
         self.state = WRITER_TRANSITIONS[self.state, event]
@@ -509,17 +524,19 @@ class Writer:
     def _on_queue_timeout(self, job: WriteJob) -> None:
         blocker = "earlier queries" if self.open_transaction is None else "an open transaction"
         what = f"the query timed out waiting for {blocker} on database {self._database_name!r}"
-        self._owner.fail_request(job, Overloaded(what, len(self._queue), SEE_QUERIES_COMMAND_HINT))
+        self._primary_callbacks.fail_request(
+            job, Overloaded(what, len(self._write_job_queue), SEE_QUERIES_COMMAND_HINT)
+        )
 
     def _on_checkpoint_wait_timeout(self, job: WriteJob) -> None:
-        refusal = self._owner.wal_limit_error()
+        refusal = self._primary_callbacks.wal_limit_error()
         if refusal is None:
             self._on_queue_timeout(job)
         else:
-            self._owner.fail_request(job, refusal)
+            self._primary_callbacks.fail_request(job, refusal)
 
     def _on_resource_wait_timeout(self, job: WriteJob) -> None:
-        self._owner.fail_request(
+        self._primary_callbacks.fail_request(
             job,
             Overloaded(
                 job.describe_resource_wait_timeout(),
@@ -528,5 +545,5 @@ class Writer:
             ),
         )
 
-    def _closed_error(self) -> Unreachable:
+    def _build_writer_closed_error(self) -> Unreachable:
         return Unreachable(f"database {self._database_name!r}", "the primary stopped before the query ran")

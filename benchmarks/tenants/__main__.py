@@ -64,7 +64,7 @@ async def operator_ms() -> dict[str, float]:
 
     return {
         "status": median([await timed_ms(status()) for _ in range(9)]),
-        "list": median([await timed_ms(registry.page("", "", FEW)) for _ in range(9)]),
+        "list": median([await timed_ms(registry.list_database_page("", "", FEW)) for _ in range(9)]),
     }
 
 
@@ -144,7 +144,7 @@ async def grow(first: int, total: int, load_seconds: float) -> None:
     note("total_mb", [round(one) for one in (*memory, memory_mb())])
     await asyncio.sleep(SETTLE_SECONDS)
     note("operator_ms_all", await operator_ms())
-    entries = (await registry.page(PATTERN, "", first)).entries
+    entries = (await registry.list_database_page(PATTERN, "", first)).entries
     hibernating = [
         await raylite.connect_async(one.name) for one in entries[::-1][: 4 * WAKES] if one.is_hibernating
     ]

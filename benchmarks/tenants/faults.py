@@ -28,9 +28,9 @@ INSERT = "INSERT INTO t VALUES (1)"
 async def fullest_host(count: int) -> tuple[str, list[str]]:
     """Return the host with the most primaries among the first tenants, and the names of their databases."""
     names: defaultdict[str, list[str]] = defaultdict(list)
-    for entry in (await registry.page(PATTERN, "", count)).entries:
-        if host := entry.route.primary.host:
-            names[host].append(entry.name)
+    for entry in (await registry.list_database_page(PATTERN, "", count)).entries:
+        if host_actor := entry.route.primary.host_actor:
+            names[host_actor].append(entry.name)
     return max(names.items(), key=lambda pair: len(pair[1]))
 
 

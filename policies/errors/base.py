@@ -38,7 +38,7 @@ class Error(Exception):
         rest = [part for part in (self.outcome, self.advice) if part]
         return " ".join([f"{self.summary.removesuffix('.')}.", *rest]) if rest else self.summary
 
-    def _set_advice(self, advice: str) -> None:
+    def _override_default_advice(self, advice: str) -> None:
         """Replace the class's default advice, the part of the message that tells the user what to do.
 
         The advice is stored as the error's last field, so that it reaches other processes with the error.

@@ -73,7 +73,7 @@ class ParameterError(Invalid):
     def __init__(self, message: str, advice: str = "") -> None:
         super().__init__(message)
         self.message = message
-        self._set_advice(advice)
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
         return self.message
@@ -96,7 +96,7 @@ class LimitExceeded(Invalid):
     def __init__(self, what: str, size: int | float, limit: int | float, unit: str, advice: str = "") -> None:
         super().__init__(what, size, limit, unit)
         self.what, self.size, self.limit, self.unit = what, size, limit, unit
-        self._set_advice(advice)
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
         return f"{self.what} is over the limit: {self.size:,} {self.unit} (limit: {self.limit:,})"
@@ -137,7 +137,7 @@ class FunctionError(Invalid):
     def __init__(self, function: str, reason: str, traceback: str = "", advice: str = "") -> None:
         super().__init__(function, reason, traceback)
         self.function, self.reason, self.traceback = function, reason, traceback
-        self._set_advice(advice)
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
         return f"the function {self.function} {self.reason}"
@@ -160,7 +160,7 @@ class BookmarkError(Invalid):
     def __init__(self, bookmark: str, reason: str, advice: str = "") -> None:
         super().__init__(bookmark, reason)
         self.bookmark, self.reason = bookmark, reason
-        self._set_advice(advice)
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
         return f"bookmark {self.bookmark!r} {self.reason}"
@@ -182,7 +182,7 @@ class ChangeCursorError(Invalid):
     def __init__(self, cursor: str, reason: str, advice: str = "") -> None:
         super().__init__(cursor, reason)
         self.cursor, self.reason = cursor, reason
-        self._set_advice(advice)
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
         return f"the change feed cursor {self.cursor!r} {self.reason}"

@@ -101,7 +101,7 @@ class Corrupt(Error):
     def __init__(self, what: str, where: str, reason: str, advice: str = "") -> None:
         super().__init__(what, where, reason)
         self.what, self.where, self.reason = what, where, reason
-        self._set_advice(advice)
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
         return f"corrupt data in {self.what} ({self.where}): {self.reason}"

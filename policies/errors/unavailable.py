@@ -71,7 +71,7 @@ class Unreachable(Unavailable):
     def __init__(self, what: str, reason: str, advice: str = "") -> None:
         super().__init__(what, reason)
         self.what, self.reason = what, reason
-        self._set_advice(advice)
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
         return f"{self.what}: {self.reason}"
@@ -134,7 +134,7 @@ class Overloaded(Unavailable):
     def __init__(self, what: str, limit: int, advice: str = "") -> None:
         super().__init__(what, limit)
         self.what, self.limit = what, limit
-        self._set_advice(advice)
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
         return self.what
@@ -153,7 +153,7 @@ class Interrupted(Unavailable):
     def __init__(self, what: str, advice: str = "") -> None:
         super().__init__(what)
         self.what = what
-        self._set_advice(advice)
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
         return f"{self.what} was interrupted"

@@ -54,7 +54,7 @@ def placeholder_sql_for_function_call(function: str) -> str:
     return _CALL_PLACEHOLDER_SQL_PREFIX + function
 
 
-class CallOutput(msgspec.Struct, frozen=True, array_like=True):
+class FunctionCallOutput(msgspec.Struct, frozen=True, array_like=True):
     """The result and printed output of a function that `Database.call` ran.
 
     An `Answer` carries them as its only row, so that the primary can resend them when the client retries.
@@ -74,12 +74,12 @@ class CallOutput(msgspec.Struct, frozen=True, array_like=True):
         return Rows(self.__struct_fields__, [(self.pickled, self.stdout, self.stderr)], meta)
 
     @classmethod
-    def from_rows(cls, rows: Rows) -> CallOutput:
+    def from_rows(cls, rows: Rows) -> FunctionCallOutput:
         """Decode a function's output from the one-row query result that `as_rows` built."""
         return msgspec.convert(rows.rows[0], cls)
 
 
-class CallFailure(Failure, frozen=True):
+class FunctionCallFailure(Failure, frozen=True):
     """The error response to a `Database.call` whose function has run. It also carries the function's output."""
 
-    output: CallOutput = CallOutput()
+    output: FunctionCallOutput = FunctionCallOutput()

@@ -31,7 +31,7 @@ ROW_OVERHEAD_BYTES: Final = 32
 A row advances the feed's position by the size of its body plus this overhead.
 """
 ALL_CHANGES_CONSUMED: Final = 0xFFFFFFFF
-"""The value of `FeedCursor.changes_consumed` which means that all changes of the cursor's feed record have been read.
+"""The value of `FeedCursor.changes_consumed_in_record` once all changes of the cursor's feed record are read.
 """
 
 _CURSOR_PATTERN: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})-([0-9a-f]{8})-([0-9a-f]{16})")
@@ -65,13 +65,13 @@ class FeedSettings(msgspec.Struct, frozen=True):
 
 
 class FeedSettingsChange(msgspec.Struct, frozen=True):
-    """A request, sent as JSON, to start (`enable`) or stop (`disable`) recording tables in the change feed.
+    """A request, sent as JSON, to start or stop recording tables in the change feed.
 
     `keep_seconds` and `keep_bytes` set the feed's retention limits. None leaves a limit unchanged.
     """
 
-    enable: tuple[str, ...] = ()
-    disable: tuple[str, ...] = ()
+    tables_to_enable: tuple[str, ...] = ()
+    tables_to_disable: tuple[str, ...] = ()
     keep_seconds: float | None = None
     keep_bytes: int | None = None
 
@@ -107,7 +107,7 @@ class RecordingGapEntry(msgspec.Struct, array_like=True, tag=3):
     table: str
 
 
-FeedEntry = TableHeaderEntry | RowChangeEntry | SchemaChangeEntry | RecordingGapEntry
+ChangeFeedEntry = TableHeaderEntry | RowChangeEntry | SchemaChangeEntry | RecordingGapEntry
 """One item of a change feed record, which is a MessagePack array of such items."""
 
 
@@ -117,16 +117,16 @@ class FeedCursor(msgspec.Struct, frozen=True):
     The feed consists of records. Each is a list of changes, stored in one or more rows of the feed's table.
 
     Attributes:
-        history_id: A hash of the database's id, as in its bookmarks.
+        database_id_hash: A hash of the database's id, as in its bookmarks.
         position: The primary key of the last row of the record that the cursor points into.
-        changes_consumed: How many changes of that record precede the cursor, or `ALL_CHANGES_CONSUMED`.
+        changes_consumed_in_record: How many changes of that record precede the cursor, or `ALL_CHANGES_CONSUMED`.
         transaction_id: The random id of the record's transaction. A restore reuses positions, but never
             these ids.
     """
 
-    history_id: bytes
+    database_id_hash: bytes
     position: int
-    changes_consumed: int
+    changes_consumed_in_record: int
     transaction_id: bytes
 
     @classmethod
@@ -141,7 +141,10 @@ class FeedCursor(msgspec.Struct, frozen=True):
         return cls(bytes.fromhex(history), int(position, 16), int(count, 16), bytes.fromhex(transaction))
 
     def __str__(self) -> str:
-        return f"{self.history_id.hex()}-{self.position:016x}-{self.changes_consumed:08x}-{self.transaction_id.hex()}"
+        return (
+            f"{self.database_id_hash.hex()}-{self.position:016x}-"
+            f"{self.changes_consumed_in_record:08x}-{self.transaction_id.hex()}"
+        )
 
 
 def casefold_table_name(name: str) -> bytes:

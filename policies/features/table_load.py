@@ -1,8 +1,8 @@
 """The file that a client uploads to load rows into a table, and the tables in which Ray Data stages rows.
 
-The file has any number of `RowChunk`s in MessagePack, each preceded by its length. It ends with a `TableLoad` that is
-followed by its length, because the types of the columns are known only after the last row.
-Chunks hold plain SQLite values, so the primary needs no library for the source's format.
+The file has any number of `RowChunk`s in MessagePack, each preceded by its length. It ends with a `BulkLoadTarget` that
+is followed by its length, because the types of the columns are known only after the last row. Chunks hold plain SQLite
+values, so the primary needs no library for the source's format.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class RowChunk(msgspec.Struct, frozen=True, array_like=True):
     indexes_using_column_default: list[int] = []
 
 
-class StagedChunks(msgspec.Struct, frozen=True, array_like=True):
+class StagingTableRowChunks(msgspec.Struct, frozen=True, array_like=True):
     """Batches of rows that Ray Data tasks have already written to a staging table.
 
     `chunk_counts_by_attempt` maps the id of each write attempt whose rows should be loaded to its number of batches.
@@ -58,12 +58,12 @@ class StagedChunks(msgspec.Struct, frozen=True, array_like=True):
     chunk_counts_by_attempt: dict[str, int]
 
 
-class TableLoad(msgspec.Struct, frozen=True, array_like=True):
+class BulkLoadTarget(msgspec.Struct, frozen=True, array_like=True):
     """The table into which a bulk load inserts its rows. The table is created with `columns` if it does not exist."""
 
     table: str
     columns: dict[str, ColumnType]
-    staged_chunks: StagedChunks | None = None
+    chunks_in_staging_table: StagingTableRowChunks | None = None
 
 
 def casefold_identifier(name: str) -> bytes:

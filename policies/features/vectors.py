@@ -41,10 +41,10 @@ class VectorIndexRequest(msgspec.Struct, frozen=True):
     Attributes:
         dimensions: The number of elements in each vector, or 0 to drop the index.
         trained_rows: The number of vectors that the table had at training.
-        probes: The number of buckets that a search scans.
-        oversampling: The number of candidates that a search reranks for each row of its result.
-        recall: The recall that the client measured with these settings.
-        model: The result of `vec1_train`, or None for an index that searches exactly.
+        buckets_per_search: The number of buckets that a search scans.
+        rerank_candidates_per_result: The number of candidates that a search reranks for each row of its result.
+        measured_recall: The recall that the client measured with these settings.
+        trained_index_model: The result of `vec1_train`, or None for an index that searches exactly.
     """
 
     table: str
@@ -52,10 +52,10 @@ class VectorIndexRequest(msgspec.Struct, frozen=True):
     metric: str = "cosine"
     dimensions: int = 0
     trained_rows: int = 0
-    probes: int = 0
-    oversampling: int = 0
-    recall: float = 1.0
-    model: bytes | None = None
+    buckets_per_search: int = 0
+    rerank_candidates_per_result: int = 0
+    measured_recall: float = 1.0
+    trained_index_model: bytes | None = None
 
     def as_untrained_request(self) -> VectorIndexRequest:
         """Return a request for an untrained vector index on the same column, with no model or search settings."""
@@ -88,7 +88,7 @@ class VectorIndex(msgspec.Struct, frozen=True):
     problem: str = ""
 
 
-def needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:
+def vector_index_needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:
     """Return whether a vector index over `rows` vectors should be trained for approximate search.
 
     The table must be too large for exact search, and its vectors must have enough `dimensions`. It must

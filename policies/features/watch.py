@@ -13,7 +13,7 @@ from raylite.policies.query import Rows
 QUERY_RESULTS_DIGEST_BYTES: Final = 16
 
 
-def results_digest(results: Sequence[Rows]) -> bytes:
+def hash_query_results(results: Sequence[Rows]) -> bytes:
     """Return a hash of a query's column names and rows, to detect that a live query's result has changed.
 
     It distinguishes 1 from 1.0, and ignores metadata such as the query's duration.

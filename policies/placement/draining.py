@@ -20,7 +20,7 @@ class NodeIdentifiers(msgspec.Struct, frozen=True):
     alive: bool = True
 
 
-def find_node(text: str, nodes: Sequence[NodeIdentifiers]) -> str:
+def resolve_node_id(text: str, nodes: Sequence[NodeIdentifiers]) -> str:
     """Return the id of the node with this id, IP address, host name or id prefix, or raise `InvalidName`.
 
     A dead node matches only if no live node does, because a restarted machine keeps its address.
@@ -49,6 +49,6 @@ def has_usable_node_after_drain(
     `held` has the ids of the nodes that run a follower.
     """
     staying = [node for node in nodes if node.id not in leaving]
-    labelled = any(node.storage_label for node in nodes)
-    serving = nodes_for_non_follower_actors(staying, held, labelled=labelled)
+    requires_storage_label = any(node.storage_opt_in_label for node in nodes)
+    serving = nodes_for_non_follower_actors(staying, held, requires_storage_label=requires_storage_label)
     return any(node.suitability < NodeSuitability.EXCLUDED for node in serving)

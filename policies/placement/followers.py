@@ -11,7 +11,7 @@ from raylite.policies.errors import InvalidName
 from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.policies.quorum import majority
 from raylite.policies.regions import BUILT_IN_REGIONS, Regions
-from raylite.policies.system import FollowerLocation, Node, NodeSuitability, follower_name
+from raylite.policies.system import FollowerLocation, Node, NodeSuitability, follower_actor_name
 
 
 def node_failure_domain(site: FollowerLocation) -> tuple[str, ...]:
@@ -204,4 +204,4 @@ def _followers_per_failure_domain(
 
 
 def _build_follower_location(number: int, node: Node) -> FollowerLocation:
-    return FollowerLocation(follower_name(number), node.id, node.region, node.zone)
+    return FollowerLocation(follower_actor_name(number), node.id, node.region, node.zone)

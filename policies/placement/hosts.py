@@ -20,16 +20,16 @@ _HOST_HEADROOM_DIVISOR: Final = 8
 """A shared host keeps its capacity divided by this number free, so a waking database rarely waits for an eviction."""
 
 
-class HostLoad(msgspec.Struct, frozen=True):
+class HostActorOccupancy(msgspec.Struct, frozen=True):
     """A host actor's node, and how many primaries and replicas (guests) it runs and can run.
 
-    `max_guests` is 0 while the host actor can accept none.
+    `max_primaries_and_replicas` is 0 while the host actor can accept none.
     """
 
     name: str
     node: str
-    guest_count: int
-    max_guests: int
+    primary_and_replica_count: int
+    max_primaries_and_replicas: int
 
 
 def effective_placement_mode(placement: str, config: Config) -> PlacementMode:
@@ -40,7 +40,7 @@ def effective_placement_mode(placement: str, config: Config) -> PlacementMode:
     return PlacementMode(config.placement if placement == PlacementMode.AUTO else placement)
 
 
-def max_dedicated_databases(config: Config, nodes: int) -> int:
+def max_databases_with_own_actors(config: Config, nodes: int) -> int:
     """Return how many databases raylite may automatically give their own Ray actors, on this many nodes.
 
     The other databases share host actors.
@@ -48,55 +48,62 @@ def max_dedicated_databases(config: Config, nodes: int) -> int:
     return config.dedicated_per_node * max(1, nodes)
 
 
-def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
+def choose_host_actor(hosts: Sequence[HostActorOccupancy], node: str = "") -> str:
     """Return the name of the host actor that should run a primary or replica, or "" if all are full.
 
     Of those with room, the ones on `node`, which has the database's files, come first. Ties go to the one
     that runs the fewest primaries and replicas.
     """
-    with_free_slot = [host for host in hosts if host.guest_count < host.max_guests]
+    with_free_slot = [
+        host for host in hosts if host.primary_and_replica_count < host.max_primaries_and_replicas
+    ]
     best = min(
         with_free_slot,
-        key=lambda host: (bool(node) and host.node != node, host.guest_count, host.name),
+        key=lambda host: (bool(node) and host.node != node, host.primary_and_replica_count, host.name),
         default=None,
     )
     return best.name if best else ""
 
 
-def choose_host_for_waking_database(hosts: Sequence[HostLoad], node: str) -> str:
+def choose_host_for_waking_database(hosts: Sequence[HostActorOccupancy], node: str) -> str:
     """Return the name of the host actor for a database that wakes from hibernation, or "" if all are full.
 
     A host actor on `node`, which has the database's files, is preferred unless it runs many more primaries
     and replicas than the least loaded one. That exception lets a newly added node get databases too.
     """
-    with_free_slot = [host for host in hosts if host.guest_count < host.max_guests]
-    fewest = min((host.guest_count for host in with_free_slot), default=0)
-    return choose_host(
+    with_free_slot = [
+        host for host in hosts if host.primary_and_replica_count < host.max_primaries_and_replicas
+    ]
+    fewest = min((host.primary_and_replica_count for host in with_free_slot), default=0)
+    return choose_host_actor(
         [
             host
             for host in with_free_slot
-            if host.guest_count <= fewest + _host_slots_to_keep_free(host.max_guests)
+            if host.primary_and_replica_count
+            <= fewest + _host_slots_to_keep_free(host.max_primaries_and_replicas)
         ],
         node,
     )
 
 
-def needs_another_host_actor(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
+def needs_another_host_actor(hosts: Sequence[HostActorOccupancy], *, for_primary: bool) -> bool:
     """Return whether a region should start another host actor to place a primary or replica.
 
     For a replica, every host actor must be full. For a primary, each must be half full or run at least
     `GUESTS_PER_HOST_BEFORE_SCALE_OUT` primaries and replicas.
     """
     if not for_primary:
-        return all(host.guest_count >= host.max_guests > 0 for host in hosts)
+        return all(host.primary_and_replica_count >= host.max_primaries_and_replicas > 0 for host in hosts)
     return all(
-        host.max_guests and host.guest_count >= min(GUESTS_PER_HOST_BEFORE_SCALE_OUT, host.max_guests // 2)
+        host.max_primaries_and_replicas
+        and host.primary_and_replica_count
+        >= min(GUESTS_PER_HOST_BEFORE_SCALE_OUT, host.max_primaries_and_replicas // 2)
         for host in hosts
     )
 
 
 def choose_node_for_host_actor(
-    hosts: Sequence[HostLoad], nodes: Sequence[str], hosts_per_node: int, head: str = ""
+    hosts: Sequence[HostActorOccupancy], nodes: Sequence[str], hosts_per_node: int, head: str = ""
 ) -> str | None:
     """Return the node for a region's next host actor, "" for any node, or None if no more may start there.
 
@@ -111,10 +118,15 @@ def choose_node_for_host_actor(
     )
 
 
-def guest_count_to_evict(guest_count: int, max_guests: int) -> int:
+def guest_count_to_evict(primary_and_replica_count: int, max_primaries_and_replicas: int) -> int:
     """Return how many primaries and replicas a host actor must close to keep room for waking databases."""
-    return max(0, guest_count - max_guests + _host_slots_to_keep_free(max_guests))
+    return max(
+        0,
+        primary_and_replica_count
+        - max_primaries_and_replicas
+        + _host_slots_to_keep_free(max_primaries_and_replicas),
+    )
 
 
-def _host_slots_to_keep_free(max_guests: int) -> int:
-    return max(1, max_guests // _HOST_HEADROOM_DIVISOR)
+def _host_slots_to_keep_free(max_primaries_and_replicas: int) -> int:
+    return max(1, max_primaries_and_replicas // _HOST_HEADROOM_DIVISOR)

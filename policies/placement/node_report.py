@@ -13,7 +13,7 @@ from raylite.policies.placement.storage_nodes import (
     nodes_eligible_for_followers,
     nodes_for_new_followers,
 )
-from raylite.policies.system import STORAGE_NODE_LABEL, Node, NodeSuitability, StorageNodeGoal
+from raylite.policies.system import STORAGE_NODE_LABEL, FollowerNodeCountTarget, Node, NodeSuitability
 
 
 class HeldNode(msgspec.Struct, frozen=True):
@@ -53,11 +53,11 @@ class NodeReport(msgspec.Struct, frozen=True):
     hints: tuple[str, ...] = ()
 
 
-def describe_nodes(
+def build_node_report(
     nodes: Sequence[Node],
     storage: Collection[str],
     actors: Mapping[str, Sequence[str]],
-    goal: StorageNodeGoal,
+    goal: FollowerNodeCountTarget,
     *,
     can_grow: bool = True,
 ) -> NodeReport:
@@ -71,7 +71,10 @@ def describe_nodes(
         can_grow: Whether to give advice on using other nodes. False if one node simulates all regions.
     """
     held = [node for node in nodes if actors.get(node.id) or (node.id in storage and not node.draining)]
-    usable = {node.id for node in nodes_eligible_for_followers(nodes, labelled=goal.labelled)}
+    usable = {
+        node.id
+        for node in nodes_eligible_for_followers(nodes, requires_storage_label=goal.requires_storage_label)
+    }
     chosen = Counter(node.region for node in held if node.id in storage and node.id in usable)
     described: list[HeldNode] = []
     for node in held:
@@ -82,14 +85,14 @@ def describe_nodes(
             reason = "gateway" if all(name.startswith("gateway:") for name in names) else "actors"
         else:
             reason = _reason_for_using_node(node, chosen) if node.id in usable else "journal"
-        warning = _node_warning(node, reason)
+        warning = _warning_for_unsuitable_node(node, reason)
         described.append(HeldNode(node.id, node.address, node.region, node.head, reason, names, warning))
     hints = _node_usage_advice(nodes, storage, goal, chosen) if can_grow else ()
     return NodeReport(tuple(described), len(nodes) - len(held), hints)
 
 
 def _reason_for_using_node(node: Node, chosen: Counter[str]) -> str:
-    if node.storage_label:
+    if node.storage_opt_in_label:
         return "label"
     if node.suitability is not NodeSuitability.GOOD:
         return "fallback"
@@ -98,11 +101,11 @@ def _reason_for_using_node(node: Node, chosen: Counter[str]) -> str:
     return "region" if chosen[node.region] == 1 else "journal"
 
 
-def _node_warning(node: Node, reason: str) -> str:
+def _warning_for_unsuitable_node(node: Node, reason: str) -> str:
     if reason in ("draining", "gateway"):
         return ""
     drain = f"Run `raylite drain {node.id[:8]}` to move raylite off the node."
-    if node.storage_label is False:
+    if node.storage_opt_in_label is False:
         return f"The label {STORAGE_NODE_LABEL} excludes the node, but raylite still runs there. {drain}"
     if reason == "actors":
         return f"The node stores no data, but raylite's actors started there while no storage node was up. {drain}"
@@ -118,7 +121,7 @@ def _node_warning(node: Node, reason: str) -> str:
 
 
 def _node_usage_advice(
-    nodes: Sequence[Node], storage: Collection[str], goal: StorageNodeGoal, chosen: Counter[str]
+    nodes: Sequence[Node], storage: Collection[str], goal: FollowerNodeCountTarget, chosen: Counter[str]
 ) -> tuple[str, ...]:
     if more := nodes_for_new_followers(nodes, storage, goal, MAX_FOLLOWER_SPREAD_REQUEST):
         return (
@@ -126,7 +129,7 @@ def _node_usage_advice(
             "tolerance or regions. Run `raylite rebalance` to "
             "take them, unless the autoscaler should be able to remove them.",
         )
-    if goal.labelled:
+    if goal.requires_storage_label:
         return ()
     if (surplus := chosen.total() - max(FOLLOWERS, len(chosen))) > 0:
         return (

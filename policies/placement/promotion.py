@@ -20,7 +20,7 @@ QUIET_SECONDS_TO_END_BUSY_PERIOD: Final = 5.0
 """The longest drop in load that does not end a database's busy period."""
 DATABASE_MOVE_COOLDOWN_SECONDS: Final = 300.0
 """Minimum time before a change in load moves a database between a shared host and its own actors again."""
-LOAD_RATIO_TO_TAKE_DEDICATED_SLOT: Final = 4.0
+MIN_LOAD_RATIO_TO_DISPLACE_DATABASE: Final = 4.0
 """How many times busier a database in a shared host must be than a database with its own actors to replace it."""
 
 
@@ -57,7 +57,7 @@ class BusyDatabaseTracker:
                     0.9 * period.queries_per_second + 0.1 * rate,
                 )
 
-    def candidates_for_dedicated_actors(self, now: float) -> list[tuple[str, float]]:
+    def persistently_busy_databases(self, now: float) -> list[tuple[str, float]]:
         """Return the databases that have been busy long enough to get their own actors, busiest first.
 
         Each comes with its smoothed number of queries per second.
@@ -78,4 +78,4 @@ def database_to_move_to_shared_host(rates: Mapping[str, float], candidate_rate: 
     is quiet enough in comparison.
     """
     name = min(rates, key=lambda one: (rates[one], one), default="")
-    return name if name and rates[name] * LOAD_RATIO_TO_TAKE_DEDICATED_SLOT <= candidate_rate else ""
+    return name if name and rates[name] * MIN_LOAD_RATIO_TO_DISPLACE_DATABASE <= candidate_rate else ""

@@ -14,14 +14,14 @@ import msgspec
 
 from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.policies.quorum import majority
-from raylite.policies.system import REGION_OF_UNLABELLED_NODES, Node, NodeSuitability, StorageNodeGoal
+from raylite.policies.system import REGION_OF_UNLABELLED_NODES, FollowerNodeCountTarget, Node, NodeSuitability
 
 _MAX_SPARE_FOLLOWER_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
 """The number of extra nodes that raylite may start followers on, to replace followers that fail on live nodes."""
 
 
 class ExtraFollowerNodeRequest(msgspec.Struct, frozen=True):
-    """A request to start follower actors on more Ray nodes than the system's `StorageNodeGoal` asks for.
+    """A request to start follower actors on more Ray nodes than the system's `FollowerNodeCountTarget` asks for.
 
     Attributes:
         wants_all_useful_nodes: Whether to add nodes until each of a database's followers can have its own
@@ -38,7 +38,7 @@ class ExtraFollowerNodeRequest(msgspec.Struct, frozen=True):
 
 NO_EXTRA_FOLLOWER_NODES: Final = ExtraFollowerNodeRequest()
 MAX_FOLLOWER_SPREAD_REQUEST: Final = ExtraFollowerNodeRequest(wants_all_useful_nodes=True)
-DEFAULT_STORAGE_NODE_GOAL: Final = StorageNodeGoal()
+DEFAULT_FOLLOWER_NODE_COUNT_TARGET: Final = FollowerNodeCountTarget()
 
 
 class JournalScanScope(msgspec.Struct, frozen=True):
@@ -47,12 +47,12 @@ class JournalScanScope(msgspec.Struct, frozen=True):
     The nodes that already run a follower are scanned too.
 
     Attributes:
-        extra_nodes: A request to start followers on more nodes.
+        extra_node_request: A request to start followers on more nodes.
         new_node_ids: The ids of new nodes, whose disks may already hold a journal.
         skipped_node_ids: The ids of nodes that failed recently. They are not scanned and get no follower.
     """
 
-    extra_nodes: ExtraFollowerNodeRequest = NO_EXTRA_FOLLOWER_NODES
+    extra_node_request: ExtraFollowerNodeRequest = NO_EXTRA_FOLLOWER_NODES
     new_node_ids: tuple[str, ...] = ()
     skipped_node_ids: tuple[str, ...] = ()
 
@@ -60,23 +60,25 @@ class JournalScanScope(msgspec.Struct, frozen=True):
 DEFAULT_JOURNAL_SCAN_SCOPE: Final = JournalScanScope()
 
 
-def nodes_eligible_for_followers(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]:
+def nodes_eligible_for_followers(
+    nodes: Sequence[Node], *, requires_storage_label: bool = False
+) -> list[Node]:
     """Return the live Ray nodes on which raylite may start followers.
 
     Draining nodes and those labelled `raylite.io/storage=false` never qualify. If any node has that label
-    set to `true`, or the argument `labelled` is true, only nodes labelled `true` qualify. Otherwise the
+    set to `true`, or the argument `requires_storage_label` is true, only nodes labelled `true` qualify. Otherwise the
     result is the ordinary nodes, or failing that the GPU nodes, or failing that the spot nodes.
     """
     allowed = [node for node in nodes if node.suitability < NodeSuitability.EXCLUDED]
-    if labelled or any(node.storage_label for node in nodes):
-        return [node for node in allowed if node.storage_label]
+    if requires_storage_label or any(node.storage_opt_in_label for node in nodes):
+        return [node for node in allowed if node.storage_opt_in_label]
     return _most_suitable_nodes(allowed)
 
 
 def nodes_for_new_followers(
     nodes: Sequence[Node],
     held: Collection[str],
-    goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL,
+    goal: FollowerNodeCountTarget = DEFAULT_FOLLOWER_NODE_COUNT_TARGET,
     growth: ExtraFollowerNodeRequest = NO_EXTRA_FOLLOWER_NODES,
     unavailable: Collection[str] = (),
 ) -> list[Node]:
@@ -94,7 +96,7 @@ def nodes_for_new_followers(
         unavailable: The ids of nodes whose disks cannot be used.
     """
     kept = _usable_follower_nodes(nodes, held)
-    usable = nodes_eligible_for_followers(nodes, labelled=goal.labelled)
+    usable = nodes_eligible_for_followers(nodes, requires_storage_label=goal.requires_storage_label)
     free = [node for node in usable if node.id not in held and node.id not in unavailable]
     wanted = max(
         goal.count,
@@ -108,7 +110,7 @@ def nodes_for_new_followers(
         needed = [
             node
             for node in free
-            if node.storage_label
+            if node.storage_opt_in_label
             or len(have) < wanted
             or (node.region not in covered and _is_node_wanted_for_its_region(node, growth))
         ]
@@ -119,20 +121,24 @@ def nodes_for_new_followers(
     return taken
 
 
-def updated_storage_node_goal(
-    nodes: Sequence[Node], held: Collection[str], goal: StorageNodeGoal = DEFAULT_STORAGE_NODE_GOAL
-) -> StorageNodeGoal:
+def recompute_follower_node_count_target(
+    nodes: Sequence[Node],
+    held: Collection[str],
+    goal: FollowerNodeCountTarget = DEFAULT_FOLLOWER_NODE_COUNT_TARGET,
+) -> FollowerNodeCountTarget:
     """Return the number and kind of storage nodes to keep, after followers have started on new nodes.
 
     The number never shrinks, so raylite replaces a node that it has lost.
     """
     kept = _usable_follower_nodes(nodes, held)
     count = max(goal.count, min(len(kept), _needed_follower_node_count(kept)))
-    return StorageNodeGoal(count, goal.labelled or any(node.storage_label for node in nodes))
+    return FollowerNodeCountTarget(
+        count, goal.requires_storage_label or any(node.storage_opt_in_label for node in nodes)
+    )
 
 
 def nodes_for_non_follower_actors(
-    nodes: Sequence[Node], held: Collection[str], *, labelled: bool = False
+    nodes: Sequence[Node], held: Collection[str], *, requires_storage_label: bool = False
 ) -> list[Node]:
     """Return the nodes on which actors other than followers may start.
 
@@ -150,7 +156,9 @@ def nodes_for_non_follower_actors(
         for region in regions
         for node in _most_suitable_nodes([one for one in kept if one.region == region])
     ]
-    if not serving and (usable := nodes_eligible_for_followers(nodes, labelled=labelled)):
+    if not serving and (
+        usable := nodes_eligible_for_followers(nodes, requires_storage_label=requires_storage_label)
+    ):
         return [_best_node_to_add(usable, ())]
     return serving or _most_suitable_nodes([node for node in nodes if node.id in held])
 

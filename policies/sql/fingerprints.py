@@ -11,7 +11,7 @@ from raylite.policies.sql.tokens import TokenKind, first_word, tokens_of_kinds
 _SELECT_AND_DML_KEYWORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
 
 
-def without_literals(sql: str) -> str:
+def replace_literals_with_placeholders(sql: str) -> str:
     """Return the SQL with `?` in place of each string, blob and number."""
     kept: list[str] = []
     offset = 0
@@ -32,4 +32,4 @@ def fingerprint(sql: str) -> str:
 
 @lru_cache(limits.SQL_CACHE_ENTRIES // 4)
 def _cached_fingerprint(sql: str) -> str:
-    return without_literals(sql) if first_word(sql) in _SELECT_AND_DML_KEYWORDS else sql
+    return replace_literals_with_placeholders(sql) if first_word(sql) in _SELECT_AND_DML_KEYWORDS else sql

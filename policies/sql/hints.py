@@ -11,17 +11,17 @@ from functools import lru_cache
 from typing import Final
 
 from raylite.policies import limits
-from raylite.policies.lru import SqlCache
+from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.query import Mode, Query, Rows, Statement
 from raylite.policies.sql.fingerprints import fingerprint
-from raylite.policies.sql.tokens import statement_keyword
+from raylite.policies.sql.tokens import statement_type_keyword
 
 _POSSIBLY_READ_ONLY_QUERY_MODES: Final = (Mode.RUN, Mode.BATCH)
 _READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "PRAGMA"})
 _COUNT_CALL_PATTERN: Final = re.compile(r"""\bcount["`\]]?\s*(?:\(|--|/\*)""", re.IGNORECASE)
 """Matches every call of count(), even with a quoted name or a comment after the name. A false match is harmless."""
 
-_cached_statement_keyword: Final = lru_cache(limits.SQL_CACHE_ENTRIES // 4)(statement_keyword)
+_cached_statement_keyword: Final = lru_cache(limits.SQL_CACHE_ENTRIES // 4)(statement_type_keyword)
 
 
 def looks_like_read(query: Query) -> bool:
@@ -31,7 +31,9 @@ def looks_like_read(query: Query) -> bool:
     for statement in query.statements:
         sql = statement.sql
         is_short = len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS
-        if (_cached_statement_keyword(sql) if is_short else statement_keyword(sql)) not in _READ_KEYWORDS:
+        if (
+            _cached_statement_keyword(sql) if is_short else statement_type_keyword(sql)
+        ) not in _READ_KEYWORDS:
             return False
     return True
 
@@ -49,7 +51,7 @@ class FastStatementCache:
     """
 
     def __init__(self, capacity: int = limits.SQL_CACHE_ENTRIES, *, exclude_counts: bool = False) -> None:
-        self._is_fast_by_sql: SqlCache[bool] = SqlCache(capacity)
+        self._is_fast_by_sql: BoundedStringKeyCache[bool] = BoundedStringKeyCache(capacity)
         self._treats_count_queries_as_slow = exclude_counts
 
     def is_fast(self, statements: Sequence[Statement]) -> bool:

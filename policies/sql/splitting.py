@@ -15,9 +15,9 @@ from raylite.policies.errors import LimitExceeded, StatementError
 from raylite.policies.sql.tokens import (
     BLANK_OR_SEMICOLONS_PATTERN,
     TokenKind,
+    find_statement_end_offset,
     first_word,
     is_empty_sql,
-    statement_end,
     tokens_of_kinds,
 )
 
@@ -50,7 +50,7 @@ A longer schema statement would be unreadable for other connections.
 """
 
 
-class FileStatement(msgspec.Struct, frozen=True):
+class SqlFileStatement(msgspec.Struct, frozen=True):
     """One statement of a SQL file, with its position in the file.
 
     Attributes:
@@ -68,17 +68,17 @@ class FileStatement(msgspec.Struct, frozen=True):
     exceeds_sql_size_limit: bool
 
 
-def statements(sql: str) -> Iterator[str]:
+def split_sql_statements(sql: str) -> Iterator[str]:
     """Split SQL text into statements, and yield each one. Empty statements are left out."""
     start = 0
     while start < len(sql):
-        end = statement_end(sql, start) or len(sql)
+        end = find_statement_end_offset(sql, start) or len(sql)
         if not is_empty_sql(statement := sql[start:end]):
             yield statement
         start = end
 
 
-def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
+def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[SqlFileStatement]:
     """Yield the statements of a UTF-8 file, including empty ones and any text after the last semicolon.
 
     In a dump from the sqlite3 shell, a string that is not valid UTF-8 becomes a cast of its bytes, because
@@ -116,7 +116,7 @@ def read_sql_file_statements(file: BinaryIO, name: str) -> Iterator[FileStatemen
         if size > limits.SQL_BYTES and size > (limit := _max_statement_bytes(sql)):
             advice = "Split the statement, or check it for an unclosed quote or comment."
             raise LimitExceeded(f"the statement at line {first_line} of {name}", size, limit, "bytes", advice)
-        yield FileStatement(sql, start, first_line, end, size > limits.SQL_BYTES)
+        yield SqlFileStatement(sql, start, first_line, end, size > limits.SQL_BYTES)
         line += _count_line_ends(text)
     if in_export:
         raise _truncated_export_error(name, line)
@@ -155,7 +155,7 @@ def _split_blocks_into_statements(blocks: Iterator[str]) -> Iterator[str]:
         pending += block
         while True:
             pending, start = _terminate_comments_at_lone_cr(pending), 0
-            while (end := statement_end(pending, start)) is not None:
+            while (end := find_statement_end_offset(pending, start)) is not None:
                 yield pending[start:end]
                 start = end
             pending = pending[start:]

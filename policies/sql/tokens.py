@@ -148,7 +148,7 @@ _NEXT_PARENTHESIS_REGEX: Final = _compile_unquoted_symbol_regex("()")
 _NEXT_SEMICOLON_REGEX: Final = _compile_unquoted_symbol_regex(";")
 
 
-def statement_keyword(sql: str) -> str:
+def statement_type_keyword(sql: str) -> str:
     """Return the keyword that gives a statement's kind, such as SELECT, or "". A leading WITH clause is skipped."""
     word = first_word(sql)
     if word != "WITH":
@@ -165,7 +165,7 @@ def statement_keyword(sql: str) -> str:
     return ""
 
 
-def statement_end(sql: str, start: int = 0) -> int | None:
+def find_statement_end_offset(sql: str, start: int = 0) -> int | None:
     """Return the offset after the semicolon that ends the statement at `start`, or None if it is incomplete.
 
     The rule is that of `sqlite3_complete` (https://sqlite.org/c3ref/complete.html). A statement ends at a semicolon

@@ -10,7 +10,7 @@ from raylite.actors.ports.actors import RegistryMethods
 from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, ParameterError, Unavailable
-from raylite.policies.placement.draining import find_node
+from raylite.policies.placement.draining import resolve_node_id
 from raylite.policies.status import DrainStatus
 from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router import backends
@@ -54,7 +54,7 @@ def drain_node(
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
         raise ParameterError(f"the timeout must be a number of seconds, at least 0, not {timeout!r}")
     node_id, deadline = _resolve_node_id(node), boottime() + timeout
-    status = background.run(call_registry_with_retries(lambda registry: registry.drain(node_id)))
+    status = background.run(call_registry_with_retries(lambda registry: registry.start_node_drain(node_id)))
     while True:
         if progress is not None:
             progress(status)
@@ -82,7 +82,7 @@ def undrain_node(node: str) -> None:
         ```
     """
     node_id = _resolve_node_id(node)
-    background.run(call_registry_with_retries(lambda registry: registry.undrain(node_id)))
+    background.run(call_registry_with_retries(lambda registry: registry.undo_node_drain(node_id)))
 
 
 async def poll_drain_status(call: ActorMethodCaller, last: DrainStatus, deadline: float) -> DrainStatus:
@@ -111,4 +111,4 @@ def _resolve_node_id(node: str) -> str:
     init()
     if uses_in_process_system():
         raise NotAllowed("draining a node of a `raylite.local()` system", "Such a system has no Ray nodes.")
-    return find_node(node, background.run(backends.ray_backend().node_names()))
+    return resolve_node_id(node, background.run(backends.load_ray_backend().node_names()))

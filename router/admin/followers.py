@@ -11,7 +11,12 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
 from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, follower_number, primary_name
+from raylite.policies.system import (
+    REGISTRY_ACTOR_NAME,
+    REGISTRY_DATABASE_NAME,
+    parse_follower_number,
+    primary_actor_name,
+)
 from raylite.router import backends
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
@@ -48,21 +53,21 @@ def replace_follower(
     return _replace_follower_in_databases([(name, follower) for name in databases], other, progress)
 
 
-def rebalance(progress: DatabaseProgressCallback | None = None) -> dict[str, str]:
+def rebalance_followers_over_nodes(progress: DatabaseProgressCallback | None = None) -> dict[str, str]:
     """Start follower actors on more nodes, then spread each database's followers over the nodes.
 
     Followers are replaced one at a time. Return the comma-separated names of the new followers, by
     database name. Raises the same errors as `replace_follower`.
     """
     for follower in background.run(
-        process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).expand_followers_to_more_nodes(),
+        process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).expand_followers_to_more_nodes(),
         seconds=None,
     ):
         background.run(
             process.peers.call(follower, "endpoint", seconds=limits.ACTOR_START_TIMEOUT_SECONDS), seconds=None
         )
     crowded = background.run(
-        process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).find_colocated_followers()
+        process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).find_followers_sharing_nodes()
     )
     return _replace_follower_in_databases(
         [(name, one) for name, followers in crowded.items() for one in followers], "", progress
@@ -95,7 +100,7 @@ def _replace_follower_in_databases(
     return replaced
 
 
-def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
+def recover_database_without_quorum(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
     """Rebuild a database that has lost its quorum of followers, and return the point it was recovered to.
 
     The rebuilt database has the writes that cold storage or the longest surviving follower log holds. Any
@@ -115,7 +120,7 @@ def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
     for one in gone:
         _check_follower_name(one)
     return background.run(
-        process.peers.registry(limits.RECOVERY_TIMEOUT_SECONDS).recover(name, tuple(gone)), seconds=None
+        process.peers.registry_proxy(limits.RECOVERY_TIMEOUT_SECONDS).recover(name, tuple(gone)), seconds=None
     )
 
 
@@ -125,14 +130,14 @@ async def _databases_of_follower(follower: str) -> list[str]:
     The first is the catalogue, which is raylite's own database of all databases. Awake databases are
     included without a check of their membership. Raises `InvalidName` if there is no such follower.
     """
-    overview = await process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
+    overview = await process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
     # The overview omits a replaced follower whose node is gone.
-    if follower not in overview.actors and follower not in await backends.ray_backend().follower_names():
+    if follower not in overview.actors and follower not in await backends.load_ray_backend().follower_names():
         raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
     entries = await list_databases(process.peers.call, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
     affected = [one for one in entries if not one.is_hibernating or _is_follower_of_database(one, follower)]
     return [
-        REGISTRY_DATABASE,
+        REGISTRY_DATABASE_NAME,
         *(one.name for one in affected if one.members),
     ]  # the others are still being created
 
@@ -142,9 +147,9 @@ def _is_follower_of_database(entry: DatabaseEntry, follower: str) -> bool:
 
 
 async def _replace_follower_in_database(name: str, follower: str, other: str) -> str:
-    primary = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE else primary_name(name)
+    primary = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE_NAME else primary_actor_name(name)
     if primary != REGISTRY_ACTOR_NAME:
-        await process.peers.registry().wake(name)
+        await process.peers.registry_proxy().wake(name)
     seconds = limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
     return await make_actor_proxy(PrimaryMethods, process.peers.call, primary, seconds).replace_follower(
         follower, other
@@ -153,7 +158,7 @@ async def _replace_follower_in_database(name: str, follower: str, other: str) ->
 
 def _check_follower_name(name: str) -> None:
     try:
-        known = name.startswith("follower:") and follower_number(name) >= 0
+        known = name.startswith("follower:") and parse_follower_number(name) >= 0
     except ValueError:
         known = False
     if not known:

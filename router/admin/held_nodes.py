@@ -26,4 +26,8 @@ def held_nodes() -> NodeReport:
         ```
     """
     init()
-    return NodeReport() if uses_in_process_system() else background.run(backends.ray_backend().node_report())
+    return (
+        NodeReport()
+        if uses_in_process_system()
+        else background.run(backends.load_ray_backend().node_report())
+    )

@@ -44,7 +44,7 @@ async def count_matching_databases(pattern: str) -> int:
     return total
 
 
-async def matching_databases(
+async def iterate_databases_matching_glob(
     pattern: str, after: str = "", last: str | None = None
 ) -> AsyncGenerator[DatabaseEntry]:
     """Yield the databases that match a GLOB pattern, in name order, limited to `after` < name <= `last`."""

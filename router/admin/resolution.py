@@ -11,7 +11,7 @@ from raylite.actors.ports.actors import PrimaryMethods, RegistryMethods
 from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unavailable, Unreachable
-from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, primary_actor_name
 
 
 async def resolve_log_conflicts(call: ActorMethodCaller, name: str, *, take_cold_storage: bool) -> list[str]:
@@ -24,7 +24,7 @@ async def resolve_log_conflicts(call: ActorMethodCaller, name: str, *, take_cold
         name: The database, or `_registry` for the catalogue.
         take_cold_storage: Supersede a conflicting history in cold storage, instead of only reporting it.
     """
-    actor = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE else primary_name(name)
+    actor = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE_NAME else primary_actor_name(name)
     registry, primary = (
         make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME),
         make_actor_proxy(PrimaryMethods, call, actor, limits.RECOVERY_TIMEOUT_SECONDS),

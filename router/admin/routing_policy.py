@@ -5,7 +5,7 @@ from __future__ import annotations
 import cloudpickle
 
 from raylite.actors.ports import rpc
-from raylite.actors.ports.actors import RoutingMethods
+from raylite.actors.ports.actors import RoutingActorMethods
 from raylite.policies.routing import RoutingPolicy
 from raylite.policies.system import ROUTING_ACTOR_NAME
 from raylite.router.client.lifecycle import init
@@ -40,5 +40,5 @@ def set_routing_policy(policy: RoutingPolicy | None) -> None:
     init()
     pickled = b"" if policy is None else cloudpickle.dumps(policy)
     background.run(
-        rpc.make_actor_proxy(RoutingMethods, process.peers.call, ROUTING_ACTOR_NAME).set_policy(pickled)
+        rpc.make_actor_proxy(RoutingActorMethods, process.peers.call, ROUTING_ACTOR_NAME).set_policy(pickled)
     )

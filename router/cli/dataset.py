@@ -29,16 +29,16 @@ CREATE INDEX cities_by_country ON cities (country, population);
 """
 """The SQL script that creates the demo's tables, `countries` and `cities`. It fails if they exist."""
 
-INSERT_COUNTRY = "INSERT INTO countries VALUES (?, ?, ?, ?, ?, ?)"
-INSERT_CITY = "INSERT INTO cities VALUES (?, ?, ?, ?, ?, ?, ?)"
+INSERT_COUNTRY_SQL = "INSERT INTO countries VALUES (?, ?, ?, ?, ?, ?)"
+INSERT_CITY_SQL = "INSERT INTO cities VALUES (?, ?, ?, ?, ?, ?, ?)"
 
-Country = tuple[str, str, str | None, str, int, int]
-"""Parameters of `INSERT_COUNTRY`: code, name, capital, continent, population, area in square kilometres."""
-City = tuple[int, str, str, float, float, int, str]
-"""Parameters of `INSERT_CITY`: geonameid, name, country, latitude, longitude, population, timezone."""
+CountryRow = tuple[str, str, str | None, str, int, int]
+"""Parameters of `INSERT_COUNTRY_SQL`: code, name, capital, continent, population, area in square kilometres."""
+CityRow = tuple[int, str, str, float, float, int, str]
+"""Parameters of `INSERT_CITY_SQL`: geonameid, name, country, latitude, longitude, population, timezone."""
 
 
-def countries() -> list[Country]:
+def countries() -> list[CountryRow]:
     """Return all 252 countries, ordered by code. Insert them before the cities, which refer to them."""
     return [
         (code, name, capital or None, continent, int(population), int(area_km2))
@@ -46,7 +46,7 @@ def countries() -> list[Country]:
     ]
 
 
-def cities() -> list[City]:
+def cities() -> list[CityRow]:
     """Return 5,000 cities, most populous first."""
     return [
         (int(number), name, country, float(latitude), float(longitude), int(population), timezone)

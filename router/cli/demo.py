@@ -31,7 +31,7 @@ from raylite.policies.errors import DatabaseExists, Error
 from raylite.policies.status import ActorStatus, DatabaseFileCheck
 from raylite.router.cli import dataset
 from raylite.router.cli.printing import progress
-from raylite.router.cli.printing.progress import step_spinner
+from raylite.router.cli.printing.progress import show_progress_spinner
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.client import api
 from raylite.router.client.database import AsyncDatabase
@@ -127,7 +127,7 @@ def run(
     """Run the demo. Return 0 if every guarantee held and replicas served their share of the reads, and otherwise 1."""
     console = progress.stderr_console if as_json else progress.console
     with tempfile.TemporaryDirectory(prefix="raylite-demo-") as folder:
-        with step_spinner("raylite demo") as step:
+        with show_progress_spinner("raylite demo") as step:
             step(f"starting a cluster with the regions {', '.join(regions)}")
             api.init(data_dir=data_dir or folder, regions=list(regions), wan=wan)
         try:
@@ -147,7 +147,7 @@ async def _run_workload_and_report(
     wan: bool,
     as_json: bool,
 ) -> int:
-    with step_spinner("raylite demo") as step:
+    with show_progress_spinner("raylite demo") as step:
         step("creating the database")
         name = await _create_demo_database()
         databases = [await api.connect_async(name, region=region) for region in regions]
@@ -170,7 +170,7 @@ async def _run_workload_and_report(
     for failing in failings:
         console.print(failing, style="bold red")
     if not failings:
-        console.print(_success_message(tally, copies), style="bold green")
+        console.print(_format_success_message(tally, copies), style="bold green")
     return 1 if failings else 0
 
 
@@ -190,8 +190,8 @@ async def _load_demo_data(database: AsyncDatabase, file: Path | None) -> int:
         return (await database.import_file(file)).changes
     await database.exec(dataset.DEMO_SCHEMA_SQL)
     countries, cities = dataset.countries(), dataset.cities()
-    await database.batch([database.prepare(dataset.INSERT_COUNTRY).bind(*row) for row in countries])
-    await database.batch([database.prepare(dataset.INSERT_CITY).bind(*row) for row in cities])
+    await database.batch([database.prepare(dataset.INSERT_COUNTRY_SQL).bind(*row) for row in countries])
+    await database.batch([database.prepare(dataset.INSERT_CITY_SQL).bind(*row) for row in cities])
     return len(countries) + len(cities)
 
 
@@ -258,7 +258,7 @@ def _integrity_check_failures(copies: Sequence[DatabaseFileCheck], expected: int
     return found
 
 
-def _success_message(tally: DemoStatistics, copies: Sequence[DatabaseFileCheck]) -> str:
+def _format_success_message(tally: DemoStatistics, copies: Sequence[DatabaseFileCheck]) -> str:
     return (
         f"All checks passed for {count_with_noun(tally.completed_writes, 'write')}. Every session read its own write. "
         f"Reads from another region: {tally.stale_reads_without_bookmark:,} stale "
@@ -269,7 +269,7 @@ def _success_message(tally: DemoStatistics, copies: Sequence[DatabaseFileCheck])
 
 def render_live_statistics(tally: DemoStatistics) -> RenderableType:
     """Render the tables of stale reads and latencies that are shown while the demo runs."""
-    return Group(_stale_reads_table(tally), _latency_table(tally))
+    return Group(_stale_reads_table(tally), _build_latency_table(tally))
 
 
 def print_report(
@@ -281,7 +281,7 @@ def print_report(
     """Print the demo's tables of stale reads, latencies, replication lag and database file checks."""
     console.print(
         _stale_reads_table(tally),
-        _latency_table(tally),
+        _build_latency_table(tally),
         _replication_lag_table(statuses),
         _integrity_check_table(copies),
     )
@@ -346,7 +346,7 @@ def _colored_stale_read_count(stale: int) -> Text:
     return Text(str(stale), "bold red" if stale else "bold green")
 
 
-def _latency_table(tally: DemoStatistics) -> Table:
+def _build_latency_table(tally: DemoStatistics) -> Table:
     table = Table(
         "region", "write (ms)", "read (ms)", "queries served by", title="Median latency by client region"
     )
@@ -384,7 +384,7 @@ def _integrity_check_table(copies: Sequence[DatabaseFileCheck]) -> Table:
     )
     for one in copies:
         integrity = "; ".join(one.problems) or "ok"
-        table.add_row(one.actor, one.bookmark, str(one.pages), one.digest[:16], integrity)
+        table.add_row(one.actor, one.bookmark, str(one.page_count), one.digest[:16], integrity)
     return table
 
 

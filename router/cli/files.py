@@ -19,9 +19,9 @@ class _PathOrStdioParamType(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value != "-":
             return super().convert(value, param, ctx)
-        from raylite.router.features.files.transfer.pipes import STDIN, STDOUT
+        from raylite.router.features.files.transfer.pipes import STDIN_PATH, STDOUT_PATH
 
-        path, stream = (STDIN, sys.stdin) if self._is_input else (STDOUT, sys.stdout)
+        path, stream = (STDIN_PATH, sys.stdin) if self._is_input else (STDOUT_PATH, sys.stdout)
         # The descriptor of a stream that was closed at the start belongs to some other file or socket later.
         if stream is None:
             self.fail(f"{path} is closed", param, ctx)

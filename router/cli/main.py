@@ -10,7 +10,14 @@ import click
 
 from raylite.actors.cluster import uv_run
 from raylite.policies.errors import Error, Invalid
-from raylite.router.cli.commands.databases import create, delete, info, list_, placement, undelete
+from raylite.router.cli.commands.databases import (
+    create,
+    delete,
+    info,
+    list_databases_command,
+    placement,
+    undelete,
+)
 from raylite.router.cli.commands.execute import execute
 from raylite.router.cli.commands.help import Group
 from raylite.router.cli.commands.http import serve, token
@@ -22,14 +29,25 @@ from raylite.router.cli.commands.shell import shell
 from raylite.router.cli.commands.simulate import simulate
 from raylite.router.cli.commands.tail import tail
 from raylite.router.cli.commands.time_travel import backup, fork, restore, time_travel, verify
-from raylite.router.cli.commands.transfer import export, import_
+from raylite.router.cli.commands.transfer import export, import_file_command
 from raylite.router.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
 from raylite.router.cli.printing import output
 
 COMMANDS_BY_HELP_HEADING: Final = {
     "Start and stop": (up, down, demo),
-    "Databases": (create, list_, info, shell, execute, tail, migrations, placement, delete, undelete),
-    "Import and export": (import_, export),
+    "Databases": (
+        create,
+        list_databases_command,
+        info,
+        shell,
+        execute,
+        tail,
+        migrations,
+        placement,
+        delete,
+        undelete,
+    ),
+    "Import and export": (import_file_command, export),
     "Time travel and backups": (time_travel, fork, backup, restore, verify),
     "Monitoring": (status, top, ui, queries, cancel, insights),
     "Repair": (recover, resolve, replace_follower, rebalance, drain),
@@ -65,7 +83,7 @@ class RootCommandGroup(Group):
     cls=RootCommandGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
     sections=COMMANDS_BY_HELP_HEADING,
-    glossaries={"Exit status": EXIT_STATUS_HELP},
+    help_glossaries={"Exit status": EXIT_STATUS_HELP},
     examples=[
         "raylite up",
         'raylite execute shop --command "CREATE TABLE orders (item TEXT)"',

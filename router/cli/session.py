@@ -19,7 +19,7 @@ from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.actors.registry.registry import Registry
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.config import RANGES_BY_SETTING, non_default_settings
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.head import HeadStatus
@@ -30,19 +30,23 @@ from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.restarts import Restart
 from raylite.policies.status import ActorStatus, DrainStatus, QueryInFlight, Restored, Verified
 from raylite.policies.system import REGISTRY_ACTOR_NAME
-from raylite.router.admin.followers import rebalance, recover, replace_follower
+from raylite.router.admin.followers import (
+    rebalance_followers_over_nodes,
+    recover_database_without_quorum,
+    replace_follower,
+)
 from raylite.router.cli.migrations import migrations
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.progress import (
     reserve_stdout_for_results,
-    step_spinner,
+    show_progress_spinner,
     transfer_progress_bar,
 )
 from raylite.router.client import api
 from raylite.router.client.admin import fetch_actor_statuses
 from raylite.router.client.database import DatabaseInfo, expected_running_actor_names
 from raylite.router.client.moments import format_time_us
-from raylite.router.client.regions import check_region
+from raylite.router.client.regions import check_region_is_known
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
 from raylite.router.features.files.transfer.common import ProgressCallback
@@ -106,7 +110,7 @@ class CliSession:
     def connect_to_running_system(cls, data_dir: Path | None) -> Generator[CliSession]:
         """Join the running system of this data directory. Raise `Unreachable` if none is running."""
         with reserve_stdout_for_results():
-            with step_spinner("Connecting to raylite"):
+            with show_progress_spinner("Connecting to raylite"):
                 api.join_running_system(data_dir)
             try:
                 yield cls()
@@ -138,13 +142,13 @@ class CliSession:
     ) -> DatabaseEntry:
         """Create a database, after checking that the regions for its replicas exist."""
         for region in ReplicationSetting.parse(replication).regions:
-            background.run(check_region(api.settings(), region))
+            background.run(check_region_is_known(api.settings(), region))
         work = api.create_database(name, location_hint=location, replication=replication, placement=placement)
         return background.run(work)
 
     def list_databases(
         self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False
-    ) -> DatabasePage:
+    ) -> PageOfDatabaseEntries:
         """Return the databases whose names match a GLOB pattern and sort after `after`, in name order.
 
         At most `limit` are returned, unless it is None. With `awake`, hibernating databases are left out.
@@ -202,13 +206,13 @@ class CliSession:
     def restore(self, name: str, moment: str) -> Restored:
         """Restore a database to a timestamp or bookmark."""
         database = api.connect(name)
-        with step_spinner(f"Restoring {name}"):
+        with show_progress_spinner(f"Restoring {name}"):
             return database.restore(moment)
 
     def fork(self, name: str, new: str, moment: str | None) -> DatabaseInfo:
         """Create a database from the current or an earlier state of another one."""
         database = api.connect(name)
-        with step_spinner(f"Forking {name}"):
+        with show_progress_spinner(f"Forking {name}"):
             made = database.fork(new, moment)
             made.prepare("SELECT 1").all()  # wait until the new database serves queries
             return made.info()
@@ -216,7 +220,7 @@ class CliSession:
     def verify_database(self, name: str) -> Verified:
         """Compare a live database with a copy that is restored from cold storage."""
         database = api.connect(name)
-        with step_spinner(f"Verifying {name}"):
+        with show_progress_spinner(f"Verifying {name}"):
             return database.verify()
 
     def replace_follower(self, follower: str, other: str) -> dict[str, str]:
@@ -225,7 +229,7 @@ class CliSession:
         `other` names the replacement, or is "" to let raylite choose. Return the new follower's name by
         database name.
         """
-        with step_spinner(f"Replacing {follower}") as step:
+        with show_progress_spinner(f"Replacing {follower}") as step:
             return replace_follower(follower, other, lambda done, of: step(f"{done} of {of} databases"))
 
     def rebalance_followers(self) -> dict[str, str]:
@@ -233,28 +237,28 @@ class CliSession:
 
         Return the comma-separated names of the new followers, by database name.
         """
-        with step_spinner("Moving followers") as step:
-            return rebalance(lambda done, of: step(f"{done} of {of} moves"))
+        with show_progress_spinner("Moving followers") as step:
+            return rebalance_followers_over_nodes(lambda done, of: step(f"{done} of {of} moves"))
 
     def recover_database(self, name: str, gone: Sequence[str]) -> RebuiltDatabase:
         """Rebuild a database that has lost its quorum, from cold storage and the longest surviving log.
 
         `gone` names the followers that are permanently lost. Return the point that the recovery reached.
         """
-        with step_spinner(f"Recovering {name}"):
-            return recover(name, gone)
+        with show_progress_spinner(f"Recovering {name}"):
+            return recover_database_without_quorum(name, gone)
 
     def time_travel_info(self, name: str, timestamp: str | None) -> dict[str, object]:
         """Return the bookmark of the current state or of a timestamp, and the oldest state that can be restored."""
         database = api.connect(name)
-        with step_spinner(f"Looking up restore points of {name}"):
+        with show_progress_spinner(f"Looking up restore points of {name}"):
             span = database.span()
             bookmark = span.newest if timestamp is None else database.at(timestamp).bookmark
         return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": format_time_us(span.oldest_us)}
 
     def pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
         """Return the migration files in `folder` that have not been applied to the database."""
-        return background.run(self._pending_migrations(name, folder))
+        return background.run(self._fetch_pending_migrations(name, folder))
 
     def apply_migrations(self, name: str, folder: Path) -> list[str]:
         """Apply the pending migrations in order, and return the names of those that this call applied."""
@@ -273,13 +277,13 @@ class CliSession:
             raise
         return applied
 
-    async def _pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
+    async def _fetch_pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
         return await migrations.find_pending_migrations(await api.connect_async(name), folder)
 
     async def _apply_migration(
         self, name: str, migration: migrations.Migration, progress: ProgressCallback
     ) -> bool:
-        return await migrations.apply(await api.connect_async(name), migration, progress)
+        return await migrations.apply_migration(await api.connect_async(name), migration, progress)
 
     async def _fetch_running_queries(self) -> list[QueryInFlight]:
         overview = await make_actor_proxy(
@@ -291,7 +295,9 @@ class CliSession:
             if is_primary_or_replica(one) or one.startswith(HOST_ACTOR_NAME_PREFIX)
         ]
         asked = [
-            make_actor_proxy(ActorService, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS).queries()
+            make_actor_proxy(
+                ActorService, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS
+            ).list_running_queries()
             for one in copies
         ]
         answers = await asyncio.gather(*asked, return_exceptions=True)
@@ -305,7 +311,7 @@ class CliSession:
     async def _cancel_query(self, number: int) -> QueryInFlight:
         for one in await self._fetch_running_queries():
             if one.query_id == number:
-                await make_actor_proxy(ActorService, ray_calls.call, one.actor).cancel(number)
+                await make_actor_proxy(ActorService, ray_calls.call, one.actor).cancel_query(number)
                 return one
         raise QueryNotFound(f"{number:x}")
 
@@ -334,7 +340,7 @@ class CliSession:
             starting=_replicas_not_yet_started(missing, homes),
             drains=overview.drains,
             head=await run_head_request(head_status.read_head_status) if on_ray else None,
-            restarts=await run_head_request(restart_history.read) if on_ray else (),
+            restarts=await run_head_request(restart_history.read_recent_restarts) if on_ray else (),
         )
 
     async def _fetch_status_with_busiest_databases(

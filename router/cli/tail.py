@@ -13,9 +13,9 @@ from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid
 from raylite.policies.features.feed import casefold_table_name
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.escaping import escape
+from raylite.router.cli.printing.escaping import escape_control_characters
 from raylite.router.cli.printing.progress import console
-from raylite.router.cli.printing.rendering import display_value, sqlite_value_to_json
+from raylite.router.cli.printing.rendering import format_sqlite_value_for_terminal, sqlite_value_to_json
 from raylite.router.client.moments import format_time_us
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Row
@@ -26,7 +26,7 @@ _CLOSED_PIPE_CHECK_INTERVAL_SECONDS: Final = 1.0
 """The interval at which an idle `raylite tail` checks whether the reader of its output pipe has exited."""
 
 
-def print_changes(
+def print_change_feed(
     database: Database, tables: Sequence[str], after: str | None, *, follow: bool, as_json: bool
 ) -> None:
     """Print the row and schema changes in a database's change feed, from the cursor `after` on.
@@ -90,15 +90,18 @@ def _format_change_as_text(change: Change) -> str:
     if change.op == "gap":
         details = "changes are missing, because the table was not recorded for a while"
     elif change.op == "schema":
-        details = escape(change.sql or str((change.new or change.old or {}).get("sql", "")))
+        details = escape_control_characters(
+            change.sql or str((change.new or change.old or {}).get("sql", ""))
+        )
     else:
         old, new = cast(
             "tuple[Row, Row]", (change.old or {}, change.new or {})
         )  # only a schema change has lists
         details = ", ".join(
-            f"{escape(name)}={display_value(old[name])} -> {display_value(value)}"
+            f"{escape_control_characters(name)}={format_sqlite_value_for_terminal(old[name])} "
+            f"-> {format_sqlite_value_for_terminal(value)}"
             if old.get(name, value) != value
-            else f"{escape(name)}={display_value(value)}"
+            else f"{escape_control_characters(name)}={format_sqlite_value_for_terminal(value)}"
             for name, value in (new or old).items()
         )
-    return f"{format_time_us(change.time_us)}  {change.op:6}  {escape(change.table)}  {details}"
+    return f"{format_time_us(change.time_us)}  {change.op:6}  {escape_control_characters(change.table)}  {details}"

@@ -32,11 +32,11 @@ ResultT = TypeVar("ResultT")
 def open_database_handle(runtime: Runtime, entry: DatabaseEntry, region: str) -> AsyncDatabase:
     """Return an `AsyncDatabase` for a client in `region`. It sends its queries through the connections of `runtime`."""
     settings = runtime.settings
-    data_dir = "" if runtime.is_local else settings.data_dir
+    data_dir = "" if runtime.is_in_process_system else settings.data_dir
     system = SystemReference(settings.system_id, data_dir, settings.config, default_region(settings))
     router = HandleRouter(entry.name, system, region)
     router.attach_to_runtime(runtime)
-    runtime.routing_watcher.cache_route_from_registry(entry)
+    runtime.routing_table_watcher.cache_route_from_registry(entry)
     return AsyncDatabase(router, entry.database_id, DatabaseAdmin(router, entry.database_id))
 
 
@@ -51,23 +51,23 @@ class DatabaseAdmin:
         self._router, self._name, self._database_id = router, router.name, database_id
         self._config = router.config
 
-    async def describe(self) -> DatabaseInfo:
+    async def fetch_database_info(self) -> DatabaseInfo:
         """Return where the database's primary and replicas run, and the status of each that responds."""
-        peers = (await self._router.runtime()).peers
-        entry = await peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).lookup(self._name)
+        actor_client = (await self._router.get_or_attach_runtime()).actor_client
+        entry = await actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).lookup(self._name)
         if entry.database_id != self._database_id:
             raise DatabaseNotFound(self._name)
         placements = () if entry.is_hibernating else (entry.route.primary, *entry.route.replicas)
         for one in placements:
-            peers.cache_host_of_actor(one.actor, one.host)
+            actor_client.cache_host_of_actor(one.actor, one.host_actor)
         return build_database_info(
-            entry, await fetch_actor_statuses([one.actor for one in placements], peers.call)
+            entry, await fetch_actor_statuses([one.actor for one in placements], actor_client.call)
         )
 
     async def set_placement(self, mode: PlacementMode) -> None:
         """Tell the registry whether the database should run in dedicated actors or in shared host actors."""
         with outcome_unknown_if_unreachable(self._name):
-            registry = await self._registry_stub()
+            registry = await self._get_registry_proxy()
             await registry.set_placement(self._name, mode.value, self._database_id)
 
     async def bookmark_at_time(self, time_us: int) -> str:
@@ -78,7 +78,9 @@ class DatabaseAdmin:
         """Restore the database to a bookmark."""
         seconds = self._config.max_query_seconds
         # Preparing changes nothing, so it can be retried.
-        await self._call_primary(lambda primary: primary.prepare(self._database_id, bookmark), seconds)
+        await self._call_primary(
+            lambda primary: primary.download_past_state(self._database_id, bookmark), seconds
+        )
 
         async def restore(primary: PrimaryMethods) -> Restored:
             with outcome_unknown_if_unreachable(self._name):
@@ -100,7 +102,7 @@ class DatabaseAdmin:
         never recorded is removed later.
         """
         checked_database_name(name)
-        registry = await self._registry_stub()
+        registry = await self._get_registry_proxy()
         with contextlib.suppress(DatabaseNotFound):
             await registry.lookup(name)
             raise DatabaseExists(name)
@@ -108,12 +110,14 @@ class DatabaseAdmin:
         where = (await self._locate_primary()).region
         with outcome_unknown_if_unreachable(name):
             entry = await registry.create(name, where, where, "auto", fork_id, fork, "", mode.value)
-        return open_database_handle(await self._router.runtime(), entry, where)
+        return open_database_handle(await self._router.get_or_attach_runtime(), entry, where)
 
     async def verify(self) -> Verified:
         """Compare the live database with one that is rebuilt from cold storage."""
         seconds = self._config.max_query_seconds
-        return await self._call_primary(lambda primary: primary.verify(self._database_id), seconds)
+        return await self._call_primary(
+            lambda primary: primary.verify_cold_storage_restore(self._database_id), seconds
+        )
 
     async def span(self) -> TimeSpan:
         """Return the earliest and latest points to which the database can be restored."""
@@ -122,7 +126,7 @@ class DatabaseAdmin:
     async def _locate_primary(self) -> ActorPlacement:
         """Return the primary's actor and region. If the database is hibernating, wait while it starts."""
         routing, until = (
-            (await self._router.runtime()).routing_watcher,
+            (await self._router.get_or_attach_runtime()).routing_table_watcher,
             boottime() + limits.ACTOR_START_TIMEOUT_SECONDS,
         )
         while True:
@@ -133,8 +137,10 @@ class DatabaseAdmin:
                     raise
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
-    async def _registry_stub(self) -> RegistryMethods:
-        return (await self._router.runtime()).peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS)
+    async def _get_registry_proxy(self) -> RegistryMethods:
+        return (await self._router.get_or_attach_runtime()).actor_client.registry_proxy(
+            limits.ACTOR_START_TIMEOUT_SECONDS
+        )
 
     async def _call_primary(
         self,
@@ -144,9 +150,12 @@ class DatabaseAdmin:
         """Call the primary, and retry while it moves or restarts. `request` must therefore be safe to repeat."""
         until = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
         while True:
-            actor, peers = (await self._locate_primary()).actor, (await self._router.runtime()).peers
+            actor, actor_client = (
+                (await self._locate_primary()).actor,
+                (await self._router.get_or_attach_runtime()).actor_client,
+            )
             try:
-                return await request(make_actor_proxy(PrimaryMethods, peers.call, actor, seconds))
+                return await request(make_actor_proxy(PrimaryMethods, actor_client.call, actor, seconds))
             except (Unreachable, NotPrimary) as error:
                 is_away = isinstance(error, NotPrimary) or error.what == actor
                 if not is_away or boottime() >= until:

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 from raylite.actors.ports.actors import RegistryMethods
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import DatabaseNotFound, NoQuorum, ParameterError, Unreachable
 from raylite.policies.hosting import PlacementMode
@@ -61,13 +61,17 @@ async def _matching_database_names(pattern: str) -> list[str]:
     return names
 
 
-async def fetch_database_list_page(pattern: str, after: str, limit: int, offset: int = 0) -> DatabasePage:
+async def fetch_database_list_page(
+    pattern: str, after: str, limit: int, offset: int = 0
+) -> PageOfDatabaseEntries:
     """Fetch from the registry up to `limit` databases whose names match a GLOB pattern.
 
     Only names that sort after `after` count, and the first `offset` of those are skipped.
     """
     await system_settings_async()
-    return await call_registry_with_retries(lambda registry: registry.page(pattern, after, limit, offset))
+    return await call_registry_with_retries(
+        lambda registry: registry.list_database_page(pattern, after, limit, offset)
+    )
 
 
 async def create_database(
@@ -83,7 +87,7 @@ async def create_database(
     mode = PlacementMode.parse(placement)
     near = client_region(await system_settings_async())
     with outcome_unknown_if_unreachable(name):
-        return await process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).create(
+        return await process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).create(
             name, location_hint, near, replication, "", None, "", mode.value
         )
 
@@ -114,7 +118,7 @@ def delete_database(name: str, *, missing_ok: bool = False) -> None:
     init()
     try:
         with outcome_unknown_if_unreachable(name):
-            background.run(process.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).delete(name))
+            background.run(process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).delete(name))
     except DatabaseNotFound:
         if not missing_ok:
             raise
@@ -134,7 +138,7 @@ def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
     init()
     with outcome_unknown_if_unreachable(new_name or name):
         seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
-        return background.run(process.peers.registry(seconds).undelete(name, new_name))
+        return background.run(process.peers.registry_proxy(seconds).undelete(name, new_name))
 
 
 async def find_database(
@@ -143,7 +147,7 @@ async def find_database(
     """Return a database's catalogue entry. With `create`, create the database if it does not exist."""
     if create:
         return await call_registry_with_retries(
-            lambda registry: registry.ensure(name, hint, near, placement.value)
+            lambda registry: registry.get_or_create_database(name, hint, near, placement.value)
         )
     return await call_registry_with_retries(lambda registry: registry.lookup(name))
 
@@ -166,7 +170,7 @@ async def call_registry_with_retries(ask: Callable[[RegistryMethods], Awaitable[
     while True:
         left = deadline - time.monotonic()
         try:
-            return await ask(process.peers.registry(max(0.1, left)))
+            return await ask(process.peers.registry_proxy(max(0.1, left)))
         except (Unreachable, NoQuorum) as error:
             patience = quorum_seconds if isinstance(error, NoQuorum) else limits.ACTOR_START_TIMEOUT_SECONDS
             if time.monotonic() >= began + patience:

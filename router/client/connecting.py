@@ -9,7 +9,7 @@ from raylite.router.client.catalogue import check_is_string, find_database
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.lifecycle import init, system_settings_async
 from raylite.router.client.process import process
-from raylite.router.client.regions import check_region
+from raylite.router.client.regions import check_region_is_known
 from raylite.router.client.runtime import client_region
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
@@ -88,7 +88,7 @@ async def connect_async(
     joined = await system_settings_async()
     here = region or client_region(joined)
     if region:
-        await check_region(joined, region)
+        await check_region_is_known(joined, region)
     runtime = await process.runtime_for_running_loop(joined)
     entry = await find_database(name, create=create, hint=location_hint or "", near=here, placement=mode)
     return open_database_handle(runtime, entry, here)

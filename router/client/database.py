@@ -16,14 +16,14 @@ from raylite.actors.platform.stop import CancellationToken
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.feed import FeedSettingsChange
-from raylite.policies.features.transfer import ImportCommitted, TransferFormat
+from raylite.policies.features.transfer import ImportCommittedReply, TransferFormat
 from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as SqlStatement
 from raylite.policies.session import FIRST_UNCONSTRAINED, initial_session_state
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
-from raylite.policies.system import primary_name, replica_name
+from raylite.policies.system import primary_actor_name, replica_actor_name
 from raylite.router.client.moments import Moment, parse_bookmark_or_none, parse_past_time_us
 from raylite.router.client.sessions import (
     AsyncDatabaseOrSession,
@@ -35,9 +35,13 @@ from raylite.router.client.statements import AsyncPast, AsyncStatement, run_batc
 from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
-from raylite.router.execution.results import Result, TimedResponse, results_from_response
+from raylite.router.execution.results import Result, TimedQueryResponse, results_from_response
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.feed.settings import alter_feed, build_retention_change, validate_table_names
+from raylite.router.features.feed.settings import (
+    alter_change_feed_settings,
+    build_retention_change,
+    validate_table_names,
+)
 from raylite.router.features.files import loading
 from raylite.router.features.files.tables.formats import choose_export_format
 from raylite.router.features.files.tables.options import Loaded, TableLoadOptions
@@ -148,23 +152,23 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def at(self, moment: Moment, *, anywhere: bool = False) -> AsyncPast:
         """Return a read-only view of the database at an earlier bookmark or time. See `Database.at`."""
-        bookmark = await self._bookmark_at(moment)
+        bookmark = await self._resolve_to_bookmark(moment)
         asker = PrimaryAsker(self._router, self._asker.database_id, self.seconds, bookmark, anywhere=anywhere)
         return AsyncPast(asker, bookmark)
 
     async def restore(self, moment: Moment) -> Restored:
         """Restore the database to its state at an earlier bookmark or time. See `Database.restore`."""
-        return await self._desk.restore(await self._bookmark_at(moment))
+        return await self._desk.restore(await self._resolve_to_bookmark(moment))
 
     async def fork(
         self, name: str, moment: Moment | None = None, *, placement: str = "auto"
     ) -> AsyncDatabase:
         """Create an independent copy of the database's current or earlier state. See `Database.fork`."""
         mode = PlacementMode.parse(placement)
-        bookmark = "" if moment is None else await self._bookmark_at(moment)
+        bookmark = "" if moment is None else await self._resolve_to_bookmark(moment)
         return await self._desk.fork(name, bookmark, mode)
 
-    async def _bookmark_at(self, moment: Moment) -> str:
+    async def _resolve_to_bookmark(self, moment: Moment) -> str:
         return parse_bookmark_or_none(moment) or await self._desk.bookmark_at_time(parse_past_time_us(moment))
 
     async def verify(self) -> Verified:
@@ -207,7 +211,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         stop = CancellationToken(
             resolve_timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config)
         )
-        bookmark = await self._latest_bookmark(min(max(stop.seconds_left, 0.001), self.seconds))
+        bookmark = await self._fetch_latest_bookmark(min(max(stop.seconds_left, 0.001), self.seconds))
         exporter = Exporter(
             self._router, self._asker.database_id, bookmark, stop, progress or _ignore_progress
         )
@@ -256,14 +260,14 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Record all later changes of some tables in the change feed. See `Database.enable_changes`."""
-        await alter_feed(
-            self._asker, FeedSettingsChange(enable=validate_table_names((table, *tables))), timeout
+        await alter_change_feed_settings(
+            self._asker, FeedSettingsChange(tables_to_enable=validate_table_names((table, *tables))), timeout
         )
 
     async def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Stop recording the changes of some tables. See `Database.disable_changes`."""
-        await alter_feed(
-            self._asker, FeedSettingsChange(disable=validate_table_names((table, *tables))), timeout
+        await alter_change_feed_settings(
+            self._asker, FeedSettingsChange(tables_to_disable=validate_table_names((table, *tables))), timeout
         )
 
     async def set_change_retention(
@@ -274,7 +278,9 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         timeout: float | None = None,
     ) -> None:
         """Limit the age and the size of the change feed. See `Database.set_change_retention`."""
-        await alter_feed(self._asker, build_retention_change(keep_seconds, keep_bytes), timeout)
+        await alter_change_feed_settings(
+            self._asker, build_retention_change(keep_seconds, keep_bytes), timeout
+        )
 
     async def create_vector_index(
         self,
@@ -299,7 +305,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Return the database's vector indexes. See `Database.vector_indexes`."""
         return await vector_indexes.list_indexes(self._asker, timeout)
 
-    async def _latest_bookmark(self, seconds: float) -> str:
+    async def _fetch_latest_bookmark(self, seconds: float) -> str:
         """Return a bookmark that includes every write acknowledged so far."""
         asked = await self._asker.run_query(Mode.RUN, (SqlStatement("SELECT 1"),), seconds)
         return asked.answer.bookmark
@@ -309,14 +315,14 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors. See `Database.info`."""
-        return await self._desk.describe()
+        return await self._desk.fetch_database_info()
 
     async def set_placement(self, placement: str) -> None:
         """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
         await self._desk.set_placement(PlacementMode.parse(placement))
 
 
-async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedResponse:
+async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedQueryResponse:
     """Run a SQL script as `AsyncDatabase.exec` does, but return the primary's whole response.
 
     Not part of the public API.
@@ -332,7 +338,7 @@ async def run_sql_file(
     *,
     progress: ProgressCallback | None = None,
     timeout: float | None = None,
-) -> tuple[TimedResponse, ImportCommitted]:
+) -> tuple[TimedQueryResponse, ImportCommittedReply]:
     """Run a SQL file as `AsyncDatabase.import_file` does. Not part of the public API.
 
     Return the statements' results as a query response, and the primary's report on the committed import.
@@ -340,8 +346,15 @@ async def run_sql_file(
     clock = asyncio.get_running_loop().time
     began = clock()
     found = await database._create_file_importer(progress, timeout).run_with_statement_results(path)
-    answer = Answer(found.results, found.bookmark, found.served_by, found.region, primary=True, wrote=True)
-    return TimedResponse(answer, 1, 1000 * (clock() - began)), found
+    answer = Answer(
+        found.statement_results,
+        found.bookmark,
+        found.served_by,
+        found.primary_region,
+        primary=True,
+        wrote=True,
+    )
+    return TimedQueryResponse(answer, 1, 1000 * (clock() - began)), found
 
 
 def _ignore_progress(step: Step) -> None:
@@ -384,24 +397,24 @@ def build_database_info(entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = 
 
     This function is not part of the public API.
     """
-    host = "" if entry.is_hibernating else entry.route.primary.host
+    host_actor = "" if entry.is_hibernating else entry.route.primary.host_actor
     return DatabaseInfo(
         entry.name, entry.database_id, entry.region, entry.replica_regions, actors, entry.fork_origin,
         entry.is_hibernating,
-        entry.placement, host, entry.on_demand_regions,
+        entry.placement_mode, host_actor, entry.on_demand_regions,
     )  # fmt: skip
 
 
 def expected_running_actor_names(info: DatabaseInfo) -> list[str]:
     """Return the names of the primary and replicas that should be running. Not part of the public API."""
-    started = [replica_name(info.name, one) for one in info.replicas if one not in info.on_demand]
-    return [] if info.asleep else [primary_name(info.name), *started]
+    started = [replica_actor_name(info.name, one) for one in info.replicas if one not in info.on_demand]
+    return [] if info.asleep else [primary_actor_name(info.name), *started]
 
 
 class AdminOperations(Protocol):
     """The administrative operations on one database."""
 
-    async def describe(self) -> DatabaseInfo:
+    async def fetch_database_info(self) -> DatabaseInfo:
         """Return where the database's primary and replicas run, and the status of each that responds."""
         ...
 

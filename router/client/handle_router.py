@@ -21,7 +21,7 @@ from raylite.router.client.lifecycle import join_system_of_unpickled_handle
 from raylite.router.client.process import process
 from raylite.router.client.regions import node_region
 from raylite.router.client.runtime import Runtime
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 from raylite.router.query.router import Router
 from raylite.router.transport.caller import USED_AFTER_FORK_ERROR_ARGS, ClientTransport
 
@@ -57,29 +57,29 @@ class HandleRouter(Router):
     """
 
     def __init__(self, name: str, system: SystemReference, region: str = "") -> None:
-        detached = _DetachedTransport(self)
+        detached = _AttachOnFirstUseTransport(self)
         super().__init__(
             name, region or node_region(system.default_region), detached, detached, system.config
         )
-        self._system, self._explicit_client_region = system, region
-        self._runtime: Runtime | None = None
+        self._system_reference, self._explicit_client_region = system, region
+        self._attached_client_runtime: Runtime | None = None
 
     def __reduce__(self) -> tuple[type[Self], tuple[str, SystemReference]]:
-        return type(self), (self.name, self._system)
+        return type(self), (self.name, self._system_reference)
 
     def attach_to_runtime(self, runtime: Runtime) -> None:
         """Make the router send its queries through the connections of `runtime`, which belongs to one event loop."""
-        self.region = self._explicit_client_region or node_region(self._system.default_region)
-        self._runtime = runtime
+        self.region = self._explicit_client_region or node_region(self._system_reference.default_region)
+        self._attached_client_runtime = runtime
         self._set_transport(runtime.transport_for_region(self.region))
         runtime.attached_routers.add(self)
 
     def detach(self) -> None:
         """Stop using the connections of an event loop that is ending."""
-        self._runtime = None
-        self._set_transport(_DetachedTransport(self))
+        self._attached_client_runtime = None
+        self._set_transport(_AttachOnFirstUseTransport(self))
 
-    async def runtime(self) -> Runtime:
+    async def get_or_attach_runtime(self) -> Runtime:
         """Return the `Runtime` that holds this router's routing table and connections.
 
         A router without connections first joins its raylite system, and attaches to the running event loop.
@@ -88,13 +88,13 @@ class HandleRouter(Router):
             NotAllowed: This process cannot use the handle's system.
             Unreachable: The system is not running.
         """
-        if self._runtime is not None:
-            return self._runtime
-        runtime = await client_runtime_for_system(self._system)
+        if self._attached_client_runtime is not None:
+            return self._attached_client_runtime
+        runtime = await client_runtime_for_system(self._system_reference)
         self.attach_to_runtime(runtime)
         return runtime
 
-    def _set_transport(self, ports: ClientTransport | _DetachedTransport) -> None:
+    def _set_transport(self, ports: ClientTransport | _AttachOnFirstUseTransport) -> None:
         """Replace the object that sends the router's queries and looks up routes, also for requests in progress."""
         self._transport = self._routing_state.transport = ports
         self._route_directory = self._routing_state.route_directory = ports
@@ -127,7 +127,7 @@ async def client_runtime_for_system(system: SystemReference) -> Runtime:
     )
 
 
-class _DetachedTransport:
+class _AttachOnFirstUseTransport:
     """A placeholder `Transport` and `RouteDirectory` for a router that has no connections, as after unpickling.
 
     The first request for a route or to an actor attaches the router to the running event loop's connections.
@@ -137,9 +137,9 @@ class _DetachedTransport:
         self._router = router
 
     async def _attach_and_get_transport(self) -> ClientTransport:
-        return (await self._router.runtime()).transport_for_region(self._router.region)
+        return (await self._router.get_or_attach_runtime()).transport_for_region(self._router.region)
 
-    async def get_route(self, name: str) -> Route:
+    async def get_route(self, name: str) -> DatabaseRoute:
         return await (await self._attach_and_get_transport()).get_route(name)
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
@@ -150,13 +150,13 @@ class _DetachedTransport:
     ) -> TransferReply | None:
         return await (await self._attach_and_get_transport()).send_transfer_request(actor, request, seconds)
 
-    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
     def cached_route(self, name: str) -> None:
         """Return None, because a detached router has no cached route."""
 
-    def replica_file(self, route: Route) -> None:
+    def local_replica_file(self, route: DatabaseRoute) -> None:
         """Return None, because a router without connections has no replica's SQLite file to read directly."""
 
     def send_if_connected(self, actor: str, query: Query) -> None:
@@ -165,13 +165,13 @@ class _DetachedTransport:
     def send_read_blocking(self, actor: str, query: Query, seconds: float) -> None:
         """Return None, because a detached router has no open connection."""
 
-    def cancel(self, actors: Sequence[str], number: int) -> None:
+    def cancel_query(self, actors: Sequence[str], number: int) -> None:
         """Ignore the request to cancel a query, because there is no connection. The query stops at its timeout."""
 
     def on_database_reachable_again(self, name: str) -> None:
         """Ignore the notice that a database responded. A router without connections has no state to update."""
 
-    def request_on_demand_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: DatabaseRoute) -> None:
         """Ignore the request to start an on-demand replica. The next read in a session repeats the request."""
 
     async def report_unresponsive_primary(self, name: str) -> None:

@@ -32,10 +32,11 @@ class Running:
     """
 
     def __init__(self, system: LocalBackend, *, is_new: bool = True) -> None:
-        self._system, self._stops_system_on_exit = system, is_new
+        self._in_process_backend, self._stops_system_on_exit = system, is_new
 
     def __repr__(self) -> str:
-        return f"<local raylite system in {self._system.data_directory}, {'running' if self.lives else 'stopped'}>"
+        state = "running" if self.lives else "stopped"
+        return f"<local raylite system in {self._in_process_backend.data_directory}, {state}>"
 
     def __enter__(self) -> Self:
         return self
@@ -47,7 +48,7 @@ class Running:
     @property
     def lives(self) -> bool:
         """Whether the system is still running."""
-        return process.in_process_backend is self._system
+        return process.in_process_backend is self._in_process_backend
 
     def end(self) -> None:
         """Stop the system, as `raylite.shutdown` does. Do nothing if the system has already stopped."""
@@ -94,10 +95,10 @@ def local(
     if process.is_forked:
         raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
     overrides = setting_overrides(settings, placement)
-    with process.lock, ExitStack() as undo:
+    with process.connect_disconnect_lock, ExitStack() as undo:
         clean_up_after_ray_shutdown()
         if process.settings is not None:
-            wanted = process.temporary_directory if data_dir is None else data_directory(data_dir)
+            wanted = process.temporary_data_dir if data_dir is None else data_directory(data_dir)
             if process.in_process_backend is None or process.in_process_backend.data_directory != wanted:
                 raise NotAllowed(
                     "calling `raylite.local()` in a process that is connected to another raylite system",
@@ -107,10 +108,10 @@ def local(
             return Running(process.in_process_backend, is_new=False)
         undo.callback(shutdown)
         if data_dir is None:
-            process.temporary_directory = Path(
+            process.temporary_data_dir = Path(
                 mkdtemp(prefix="raylite-")
             )  # no finalizer, which a fork would run
-        path = process.temporary_directory or data_directory(data_dir)
+        path = process.temporary_data_dir or data_directory(data_dir)
         process.pid_that_joined_system = os.getpid()
         process.backend = process.in_process_backend = backends.create_local_backend(path, background.run)
         process.settings = process.in_process_backend.start(overrides)

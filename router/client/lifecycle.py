@@ -20,7 +20,7 @@ from raylite.policies.config import Config, check_settings_match_running_config,
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.features.calls import IS_USER_FUNCTION_PROCESS_ENV_VAR, NESTED_CONNECTION_ERROR_ARGS
 from raylite.policies.hosting import PlacementMode
-from raylite.policies.regions import DEFAULT_REGIONS, RegionSpec, parse_regions
+from raylite.policies.regions import DEFAULT_SIMULATED_REGIONS, RegionSpec, parse_regions
 from raylite.policies.system import Settings, checked_hibernation_idle_seconds, retention_days_to_seconds
 from raylite.router import backends
 from raylite.router.client.process import InitOptions, process
@@ -92,23 +92,23 @@ def init(
     options = InitOptions(
         address, path, regions, wan, cold, hibernate, retention, setting_overrides(settings, placement)
     )
-    with process.lock:
+    with process.connect_disconnect_lock:
         if process.settings is not None and process.is_connected:
             check_settings_match_running_config(options.setting_overrides, process.settings.config)
             return
         clean_up_after_ray_shutdown()
         if process.was_ended_by_ray_shutdown and options == InitOptions():
-            _reconnect()
+            _reconnect_after_ray_shutdown()
         else:
-            _connect(options, address)
+            _join_or_start_system(options, address)
 
 
-def _reconnect() -> None:
+def _reconnect_after_ray_shutdown() -> None:
     """Reconnect to the raylite system that this process used before `ray.shutdown()`, to find the same databases."""
     # The program may have given the address to `ray.init` only.
-    address = backends.ray_backend().previous_cluster_address() or process.init_options.address
+    ray_address = backends.load_ray_backend().previous_cluster_address() or process.init_options.ray_address
     try:
-        _connect(process.init_options, address)
+        _join_or_start_system(process.init_options, ray_address)
     except BaseException:
         process.was_ended_by_ray_shutdown = (
             True  # otherwise a retry would start a system in the default directory
@@ -116,14 +116,16 @@ def _reconnect() -> None:
         raise
 
 
-def _connect(options: InitOptions, address: str | None) -> None:
+def _join_or_start_system(options: InitOptions, address: str | None) -> None:
     """Join or start a system in the Ray cluster at `address`."""
     path, seconds = (
         data_directory(options.data_dir),
-        checked_hibernation_idle_seconds(options.hibernate_seconds),
+        checked_hibernation_idle_seconds(options.hibernate_after_idle_seconds),
     )
-    retention_seconds = retention_days_to_seconds(options.retention_days)
-    names, regions = parse_regions(options.regions if options.regions is not None else DEFAULT_REGIONS)
+    retention_seconds = retention_days_to_seconds(options.history_retention_days)
+    names, regions = parse_regions(
+        options.regions if options.regions is not None else DEFAULT_SIMULATED_REGIONS
+    )
     start_options = SystemStartOptions(
         names,
         options.regions is not None,
@@ -155,7 +157,7 @@ def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> Ra
         os.getpid(),
     ):  # Ray's threads outlive `ray.shutdown()`, but not a fork
         raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
-    ray = process.backend = backends.ray_backend()
+    ray = process.backend = backends.load_ray_backend()
     ray.connect(address, path, options.cold_storage_location)
     postpone_ray_shutdown()
     process.pid_that_joined_system = process.pid_that_connected_to_ray = os.getpid()
@@ -166,7 +168,7 @@ def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> Ra
 def clean_up_after_ray_shutdown() -> None:
     """Clean up this process's raylite state if `ray.shutdown()` has ended its connection to the cluster."""
     if process.settings is not None and not process.is_connected:
-        backends.ray_backend().keep_ray_connected_on_close()  # a newer connection to Ray belongs to the program
+        backends.load_ray_backend().keep_ray_connected_on_close()  # a newer connection to Ray belongs to the program
         shutdown()
         process.was_ended_by_ray_shutdown = True
 
@@ -203,12 +205,12 @@ def forbid_inside_database_call() -> None:
 
 def _join_system_by_data_dir(path: Path, *, use_current: bool) -> None:
     forbid_inside_database_call()
-    with process.lock, ExitStack() as undo:
+    with process.connect_disconnect_lock, ExitStack() as undo:
         if process.is_connected:
             return
         clean_up_after_ray_shutdown()
         undo.callback(shutdown)
-        if backends.ray_backend().can_join_cluster(path, use_current=use_current):
+        if backends.load_ray_backend().can_join_cluster(path, use_current=use_current):
             process.settings = _connect_to_ray(
                 None, path, InitOptions(data_dir=path)
             ).settings_of_running_system()
@@ -243,7 +245,7 @@ def shutdown() -> None:
     """
     if process.is_forked:
         return
-    with process.lock:
+    with process.connect_disconnect_lock:
         backend, settings, warning = process.backend, process.settings, ""
         try:
             if backend is not None and settings is not None and settings.cold:
@@ -255,7 +257,7 @@ def shutdown() -> None:
 
 
 def _disconnect() -> None:
-    with process.lock:
+    with process.connect_disconnect_lock:
         runtimes, process.runtimes_by_event_loop = process.runtimes_by_event_loop, {}
         for loop, runtime in list(runtimes.items()):
             if loop is background.loop_if_started:
@@ -267,9 +269,9 @@ def _disconnect() -> None:
         if process.backend is not None:
             process.backend.close()
             process.backend = process.in_process_backend = None
-        if process.temporary_directory is not None:
-            _remove_directory(process.temporary_directory)
-            process.temporary_directory = None
+        if process.temporary_data_dir is not None:
+            _remove_directory(process.temporary_data_dir)
+            process.temporary_data_dir = None
         process.pid_that_joined_system, process.was_ended_by_ray_shutdown = 0, False
 
 

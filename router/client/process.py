@@ -24,17 +24,17 @@ from raylite.router.client.runtime import Runtime
 class InitOptions:
     """The arguments that were passed to `raylite.init`."""
 
-    address: str | None = None
+    ray_address: str | None = None
     data_dir: Path | None = None
     regions: RegionSpec | None = None
     simulates_wan_latency: bool = False
     cold_storage_location: str = ""
-    hibernate_seconds: float = limits.HIBERNATE_SECONDS
-    retention_days: float = 0
+    hibernate_after_idle_seconds: float = limits.HIBERNATE_SECONDS
+    history_retention_days: float = 0
     setting_overrides: Mapping[str, Any] = field(default_factory=dict)
 
 
-class ProcessConnection:
+class ClientProcessState:
     """The state of this process's connection to a raylite system.
 
     Attributes:
@@ -44,11 +44,11 @@ class ProcessConnection:
         init_options: The arguments of the `init` call that connected.
         was_ended_by_ray_shutdown: Whether `ray.shutdown()` ended an earlier connection, and `shutdown` was not called
             since.
-        lock: Held while the process connects or disconnects.
+        connect_disconnect_lock: Held while the process connects or disconnects.
         settings: The system's settings, or None if the process is not connected.
         backend: The connection to the system. It is set from the first attempt to connect until `shutdown`.
         in_process_backend: The same object as `backend` if the system runs inside this process, otherwise None.
-        temporary_directory: The directory to delete when the local system stops.
+        temporary_data_dir: The directory to delete when the local system stops.
         runtimes_by_event_loop: The routing table and connections of each event loop. Each connection to a system has a
             new dict.
     """
@@ -57,11 +57,11 @@ class ProcessConnection:
         self.pid_that_joined_system = self.pid_that_connected_to_ray = 0
         self.init_options = InitOptions()
         self.was_ended_by_ray_shutdown = False
-        self.lock = threading.RLock()
+        self.connect_disconnect_lock = threading.RLock()
         self.settings: Settings | None = None
         self.backend: ClusterBackend | None = None
         self.in_process_backend: LocalBackend | None = None
-        self.temporary_directory: Path | None = None
+        self.temporary_data_dir: Path | None = None
         self.runtimes_by_event_loop: dict[asyncio.AbstractEventLoop, Runtime] = {}
 
     @property
@@ -81,7 +81,7 @@ class ProcessConnection:
 
         If the process has not connected to a raylite system, this is the client for a Ray cluster.
         """
-        return (self.backend or backends.ray_backend()).peers
+        return (self.backend or backends.load_ray_backend()).actor_client
 
     async def runtime_for_running_loop(self, joined: Settings) -> Runtime:
         """Return the running event loop's `Runtime`, with its routes and connections. Create it on first use."""
@@ -94,10 +94,13 @@ class ProcessConnection:
                 runtimes.pop(known, None)
         streams = self.in_process_backend is not None or os.environ.get("RAYLITE_CALLS", "stream") != "ray"
         runtime = runtimes[loop] = Runtime(
-            joined, streams=streams, peers=self.peers, is_local=self.in_process_backend is not None
+            joined,
+            streams=streams,
+            peers=self.peers,
+            is_in_process_system=self.in_process_backend is not None,
         )
         await runtime.close_when_loop_ends(partial(runtimes.pop, loop, None))
         return runtime
 
 
-process = ProcessConnection()
+process = ClientProcessState()

@@ -11,7 +11,7 @@ from raylite.router import backends
 
 def node_region(default: str) -> str:
     """Return the region label of this process's node, or `default` if there is none. The call does not block."""
-    return backends.node_region() or default
+    return backends.current_ray_node_region() or default
 
 
 def default_region(settings: Settings) -> str:
@@ -19,22 +19,23 @@ def default_region(settings: Settings) -> str:
 
     That is the first of the regions that the system simulates, or `REGION_OF_UNLABELLED_NODES` if it simulates none.
     """
-    return next(iter(settings.virtual), REGION_OF_UNLABELLED_NODES)
+    return next(iter(settings.simulated_region_names), REGION_OF_UNLABELLED_NODES)
 
 
-async def check_region(settings: Settings, region: str) -> None:
+async def check_region_is_known(settings: Settings, region: str) -> None:
     """Raise or warn if a region has neither known coordinates nor Ray nodes, and so is probably misspelled.
 
     A system with simulated regions raises `InvalidName`, because those regions are fixed at its start.
     A real cluster only warns, because a node with that region label may join later.
     """
-    if region in settings.virtual or settings.regions.coordinates(region) is not None:
+    if region in settings.simulated_region_names or settings.regions.coordinates(region) is not None:
         return
-    if settings.virtual:
+    if settings.simulated_region_names:
         raise InvalidName(
-            region, f"there is no such region; the available regions are: {', '.join(settings.virtual)}"
+            region,
+            f"there is no such region; the available regions are: {', '.join(settings.simulated_region_names)}",
         )
-    labels = await backends.ray_backend().node_regions()
+    labels = await backends.load_ray_backend().node_regions()
     if region not in labels:
         message = f"Unknown region {region!r}: the cluster has nodes in {', '.join(labels)}."
         warnings.warn(message, RuntimeWarning, stacklevel=2)

@@ -30,7 +30,7 @@ class Runtime:
         settings: The system's settings.
         streams: Whether queries use direct connections. Otherwise they use Ray calls.
         peers: Finds and calls actors. The default uses Ray.
-        is_local: Whether the system runs inside this process.
+        is_in_process_system: Whether the system runs inside this process.
 
     Attributes:
         attached_routers: The routers of the handles that use this runtime.
@@ -42,31 +42,35 @@ class Runtime:
         *,
         streams: bool = True,
         peers: PeerActorClient | None = None,
-        is_local: bool = False,
+        is_in_process_system: bool = False,
     ) -> None:
-        self.settings, self.uses_direct_connections, self.peers = (
+        self.settings, self.uses_direct_connections, self.actor_client = (
             settings,
             streams,
-            peers or backends.ray_backend().peers,
+            peers or backends.load_ray_backend().actor_client,
         )
-        self.routing_watcher = RoutingTableWatcher(settings, self.peers)
+        self.routing_table_watcher = RoutingTableWatcher(settings, self.actor_client)
         self.attached_routers: WeakSet[DetachableRouter] = WeakSet()
         self._transports_by_region: dict[str, ClientTransport] = {}
-        self.is_local = is_local
+        self.is_in_process_system = is_in_process_system
         self._is_closed = False
 
     def transport_for_region(self, region: str) -> ClientTransport:
         """Return the transport that all of this loop's handles in `region` share. Create it on first use."""
         if region not in self._transports_by_region:
             self._transports_by_region[region] = ClientTransport(
-                self.settings, region, self.peers, self.routing_watcher, streams=self.uses_direct_connections
+                self.settings,
+                region,
+                self.actor_client,
+                self.routing_table_watcher,
+                streams=self.uses_direct_connections,
             )
         return self._transports_by_region[region]
 
     async def close(self) -> None:
         """Stop following the routing table, and close all connections. The handles become unusable."""
         self._is_closed = True
-        await self.routing_watcher.close()
+        await self.routing_table_watcher.close()
         for caller in list(self._transports_by_region.values()):
             await caller.close()
 

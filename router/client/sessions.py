@@ -17,21 +17,21 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Answer, Mode, Statement
 from raylite.router.client.deprecated import query_mode_from_deprecated_args
-from raylite.router.client.statements import AsyncQueries, AsyncStatement, run_batch
+from raylite.router.client.statements import AsyncQueryMethods, AsyncStatement, run_batch
 from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.parameters import build_validated_statement, validate_batch_size
 from raylite.router.execution.results import Result
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.execution.transactions import TransactionExecutor
-from raylite.router.features.calls.request import FunctionCall
+from raylite.router.features.calls.request import RemoteFunctionCall
 from raylite.router.features.feed.settings import FeedInfo, read_feed_info, validate_table_names
 from raylite.router.features.feed.snapshot import AsyncSnapshot, take_snapshot
 from raylite.router.features.feed.streams import AsyncChanges
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
-class AsyncDatabaseOrSession(AsyncQueries):
+class AsyncDatabaseOrSession(AsyncQueryMethods):
     """The methods that `AsyncDatabase` and `AsyncSession` share: they read the change feed and call functions."""
 
     def changes(
@@ -58,16 +58,22 @@ class AsyncDatabaseOrSession(AsyncQueries):
 
     @overload
     async def call(
-        self, function: Callable[..., Coroutine[Any, Any, T]], /, *args: object, timeout: float | None = None
-    ) -> T: ...
+        self,
+        function: Callable[..., Coroutine[Any, Any, ResultT]],
+        /,
+        *args: object,
+        timeout: float | None = None,
+    ) -> ResultT: ...
     @overload
-    async def call(self, function: Callable[..., T], /, *args: object, timeout: float | None = None) -> T: ...
+    async def call(
+        self, function: Callable[..., ResultT], /, *args: object, timeout: float | None = None
+    ) -> ResultT: ...
     async def call(self, function: Callable[..., Any], /, *args: object, timeout: float | None = None) -> Any:
         """Run a function in one transaction on the primary's node, and return its result. See `Database.call`.
 
         The function itself may be blocking or `async def`.
         """
-        call = FunctionCall(function, args)
+        call = RemoteFunctionCall(function, args)
         return call.unpack_result(await call.send(self._asker, timeout))
 
 
@@ -145,7 +151,7 @@ class AsyncSession(AsyncDatabaseOrSession):
         return AsyncTransaction(TransactionExecutor(self._asker))
 
 
-class AsyncTransaction(AsyncQueries):
+class AsyncTransaction(AsyncQueryMethods):
     """The asyncio version of `Transaction`, with the same rules and limits.
 
     With `async with`, the transaction commits at the end of the block, or rolls back if the block raises an
@@ -211,8 +217,10 @@ class AsyncTransaction(AsyncQueries):
 
 
 async def run_transaction(
-    begin: Callable[[], AsyncTransaction], work: Callable[[AsyncTransaction], Awaitable[T]], seconds: float
-) -> T:
+    begin: Callable[[], AsyncTransaction],
+    work: Callable[[AsyncTransaction], Awaitable[ResultT]],
+    seconds: float,
+) -> ResultT:
     """Run `work` in a transaction and commit. After `TransactionLost`, retry for at most `seconds`."""
     until = boottime() + seconds
     while True:

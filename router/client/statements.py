@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import overload
 
 from raylite.policies.errors import ParameterError
-from raylite.policies.query import InternalSqlText, Mode, Value
+from raylite.policies.query import Mode, RayliteGeneratedSql, Value
 from raylite.policies.query import Statement as SqlStatement
 from raylite.router.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.router.execution.conversion import Bindable, type_name
@@ -25,7 +25,7 @@ from raylite.router.execution.parameters import (
 from raylite.router.execution.results import (
     Result,
     Row,
-    TimedResponse,
+    TimedQueryResponse,
     empty_result,
     first_row_or_value,
     results_from_response,
@@ -33,7 +33,7 @@ from raylite.router.execution.results import (
 )
 from raylite.router.features.live.queries import AsyncLiveQuery
 from raylite.router.features.vectors.search import build_search_statement, translate_vector_search_errors
-from raylite.router.query.write import WritePermit
+from raylite.router.query.write import RevocableWritePermit
 
 
 class AsyncStatement:
@@ -62,7 +62,7 @@ class AsyncStatement:
 
     def bind(self, *values_: Bindable) -> AsyncStatement:
         """Return a copy of the statement with values bound to its parameters. See `Statement.bind`."""
-        sql = InternalSqlText(self.sql) if self._text.is_own else self._text.sql
+        sql = RayliteGeneratedSql(self.sql) if self._text.is_own else self._text.sql
         return AsyncStatement(
             self._asker, build_validated_statement(Mode.RUN, sql, to_sqlite_values(values_))
         )
@@ -119,16 +119,18 @@ class AsyncStatement:
             )
         return self._text
 
-    def read(self, seconds: float) -> TimedResponse | None:
+    def read(self, seconds: float) -> TimedQueryResponse | None:
         """Internal: try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
         return self._asker.try_read_on_calling_thread(Mode.RUN, (self._text,), seconds)
 
-    async def ask(self, seconds: float | None, permit: WritePermit | None = None) -> TimedResponse:
+    async def ask(
+        self, seconds: float | None, permit: RevocableWritePermit | None = None
+    ) -> TimedQueryResponse:
         """Internal: run the statement and return the raw response."""
         return await self._asker.run_query(Mode.RUN, (self._text,), seconds, permit)
 
 
-class AsyncQueries:
+class AsyncQueryMethods:
     """The base class of the objects that run SQL from asyncio code."""
 
     _asker: QueryExecutor
@@ -166,7 +168,7 @@ class AsyncQueries:
             return await AsyncStatement(self._asker, text).all(timeout=timeout)
 
 
-class AsyncPast(AsyncQueries):
+class AsyncPast(AsyncQueryMethods):
     """The asyncio version of `Past`: a read-only view of a database at an earlier point in its history.
 
     Attributes:
@@ -201,7 +203,7 @@ async def run_batch(
     asker: QueryExecutor,
     statements: Iterable[AsyncStatement | str],
     seconds: float | None,
-    permit: WritePermit | None = None,
+    permit: RevocableWritePermit | None = None,
 ) -> list[Result]:
     """Run the statements in one transaction, and return one result for each."""
     texts = validate_batch_size(

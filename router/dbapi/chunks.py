@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from raylite.actors.platform.machine import boottime, describe_exception
-from raylite.actors.sqlite.result_limits import row_bytes
+from raylite.actors.sqlite.result_limits import estimate_row_bytes
 from raylite.policies import errors as own
 from raylite.policies import limits
 from raylite.policies.query import Statement, Value
@@ -116,13 +116,13 @@ def add_applied_row_count_to_error(error: errors.Error, done: int) -> None:
 
 
 def _build_executemany_chunk(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
-    with offset_row_numbers_in_errors(done), errors.translating_errors():
+    with offset_row_numbers_in_errors(done), errors.translate_to_dbapi_errors():
         return build_executemany_statement(sql, chunk)
 
 
 def _row_size_bytes(row: tuple[Value, ...]) -> int:
     try:
-        return row_bytes(row)
+        return estimate_row_bytes(row)
     except UnicodeEncodeError:  # validation reports it
         return 0
 

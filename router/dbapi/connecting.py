@@ -9,7 +9,7 @@ from raylite.router.client import api
 from raylite.router.client.sync import Database
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.connection import (
-    DEFAULT_TIMEOUT,
+    DEFAULT_TIMEOUT_SECONDS,
     LEGACY_TRANSACTION_CONTROL,
     Connection,
     resolve_timeout,
@@ -24,7 +24,7 @@ def connect(
     create: bool = False,
     placement: str = "auto",
     consistency: str = FIRST_UNCONSTRAINED,
-    timeout: float = DEFAULT_TIMEOUT,
+    timeout: float = DEFAULT_TIMEOUT_SECONDS,
     seen: Seen | None = None,
     isolation_level: str | None = "",
     autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
@@ -63,7 +63,7 @@ def connect(
         connection.close()
         ```
     """
-    with errors.translating_errors():
+    with errors.translate_to_dbapi_errors():
         database = (
             api.connect(name, create=create, region=region, placement=placement)
             if isinstance(name, str)

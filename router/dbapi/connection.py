@@ -18,8 +18,8 @@ from raylite.actors.sqlite.pragmas import parse_busy_timeout_ms
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Answer, Mode, Rows, Statement
 from raylite.policies.session import FIRST_PRIMARY
-from raylite.policies.sql.splitting import statements
-from raylite.policies.sql.tokens import first_word, is_empty_sql, statement_keyword
+from raylite.policies.sql.splitting import split_sql_statements
+from raylite.policies.sql.tokens import first_word, is_empty_sql, statement_type_keyword
 from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.chunks import (
@@ -32,14 +32,14 @@ from raylite.router.dbapi.control import (
     check_single_transaction_command,
     leading_sql_words,
     normalize_isolation_level,
-    savepoint_name,
+    parse_savepoint_name,
 )
 from raylite.router.dbapi.like import rewrite_like_to_glob
 from raylite.router.dbapi.parameters import Parameters, to_positional_values
 from raylite.router.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
 from raylite.router.dbapi.row import RowFactory, row_factory
 from raylite.router.dbapi.seen import Seen
-from raylite.router.dbapi.uncommitted import UncommittedWrites
+from raylite.router.dbapi.uncommitted import UncommittedWriteTracker
 from raylite.router.execution.background import background
 from raylite.router.execution.cursors import RowBatch, ServerCursorReader, with_server_cursor_enabled
 from raylite.router.execution.json_encoding import NotJsonEncodable
@@ -48,7 +48,7 @@ from raylite.router.query.router import Router
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
 """The default value of `Connection.autocommit`, with which `isolation_level` controls transactions."""
-DEFAULT_TIMEOUT = float(f"{DEFAULT_CONFIG.query_seconds}")
+DEFAULT_TIMEOUT_SECONDS = float(f"{DEFAULT_CONFIG.query_seconds}")
 """The default of `timeout`, which means "use the `query_seconds` setting".
 
 It is compared by identity, to distinguish it from an explicit `timeout=30.0`.
@@ -59,7 +59,7 @@ _PREVIOUS_COMMIT_FAILED_MESSAGE: Final = (
 )
 _BUILT_IN_SQL_FUNCTIONS: Final = frozenset(("regexp", "percentile", "uuid4"))
 """SQL functions that raylite provides, and that programs often register because many SQLite builds lack them."""
-_WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
+_IMPLICIT_BEGIN_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
 """The first keywords of the statements that implicitly begin a transaction, as in `sqlite3`."""
 
 
@@ -90,10 +90,10 @@ class Cursor(NotJsonEncodable):
 
     __slots__ = (
         "__weakref__",
+        "_buffered_rows",
         "_closed",
         "_has_raw_text",
         "_next_row_index",
-        "_rows",
         "_server_cursor_reader",
         "arraysize",
         "connection",
@@ -107,7 +107,7 @@ class Cursor(NotJsonEncodable):
         self.connection, self.row_factory = connection, connection.row_factory
         self.arraysize, self.lastrowid = 1, cast("int | None", None)
         self._closed = False
-        self._rows: RowBatch = []
+        self._buffered_rows: RowBatch = []
         self._next_row_index: int = 0
         self._server_cursor_reader: ServerCursorReader | None = None
         self._reset_result()
@@ -126,7 +126,7 @@ class Cursor(NotJsonEncodable):
     def __next__(self) -> Any:
         connection, index = self.connection, self._next_row_index
         if (
-            index < len(self._rows)
+            index < len(self._buffered_rows)
             and not (self.row_factory or self._has_raw_text)
             and connection.text_factory is str
         ):
@@ -134,7 +134,7 @@ class Cursor(NotJsonEncodable):
             if self._server_cursor_reader is not None:
                 self._server_cursor_reader.keep_cursor_alive()
             self._next_row_index = index + 1
-            return self._rows[index]
+            return self._buffered_rows[index]
         found = self.fetchmany(1)
         if not found:
             raise StopIteration
@@ -234,23 +234,25 @@ class Cursor(NotJsonEncodable):
         if self._closed:
             raise errors.ProgrammingError("cannot fetch rows, because the cursor is closed")
         if self._server_cursor_reader is not None:
-            self._buffer_rows(count)
-        found = self._rows[self._next_row_index : None if count is None else self._next_row_index + count]
+            self._fill_row_buffer(count)
+        found = self._buffered_rows[
+            self._next_row_index : None if count is None else self._next_row_index + count
+        ]
         self._next_row_index += len(found)
         text, make = self.connection.text_factory, row_factory(self.row_factory)
         if text is not str or self._has_raw_text:
             found = _apply_text_factory(found, text, "latin-1" if self._has_raw_text else "utf-8")
         return found if make is None else [make(self, row) for row in found]
 
-    def _buffer_rows(self, count: int | None) -> None:
+    def _fill_row_buffer(self, count: int | None) -> None:
         """Fetch batches until `count` unread rows are in memory, or all rows for None."""
         while self._server_cursor_reader is not None and (
-            count is None or len(self._rows) - self._next_row_index < count
+            count is None or len(self._buffered_rows) - self._next_row_index < count
         ):
-            del self._rows[: self._next_row_index]
+            del self._buffered_rows[: self._next_row_index]
             self._next_row_index = 0
             try:
-                self._rows += self.connection.next_batch(self._server_cursor_reader)
+                self._buffered_rows += self.connection.next_batch(self._server_cursor_reader)
             except BaseException:  # after an interrupt, the batch may be lost, so later fetches must fail
                 self._server_cursor_reader.close()
                 raise
@@ -295,15 +297,15 @@ class Cursor(NotJsonEncodable):
     def _discard_rows(self) -> None:
         if self._server_cursor_reader is not None:
             self._server_cursor_reader.close()
-        self._rows, self._next_row_index, self._server_cursor_reader = [], 0, None
+        self._buffered_rows, self._next_row_index, self._server_cursor_reader = [], 0, None
 
     def _set_result(self, sql: str, rows: Rows, *, wrote: bool) -> None:
-        self._rows = rows.rows
+        self._buffered_rows = rows.rows
         if rows.columns:
             self.description = tuple((name, None, None, None, None, None, None) for name in rows.columns)
         if wrote and first_word(sql) in _KEYWORDS_THAT_SET_ROWCOUNT:
             self.rowcount = rows.meta.own_changes
-        if wrote and statement_keyword(sql) in ("INSERT", "REPLACE"):
+        if wrote and statement_type_keyword(sql) in ("INSERT", "REPLACE"):
             self.lastrowid = rows.meta.last_row_id
 
 
@@ -327,13 +329,13 @@ class Connection:
         is_current: Whether the connection was opened with `consistency="first-primary"`.
     """
 
-    # _savepoints: the open savepoints, if the first one started the transaction. Releasing that one commits.
+    # _open_savepoint_names: the open savepoints, if the first one started the transaction. Releasing that one commits.
     # _transaction_lock: guards `_transaction` and `_server_cursors`. It is never held while waiting for a statement,
     #     so a rollback can interrupt one.
     # _cursors: the server-side cursors that may be open.
     # _latest_request: identifies the latest request in a transaction.
     # _commit_lock: held while a commit is in flight.
-    # _commit_error: the error of the latest commit.
+    # _last_commit_error: the error of the latest commit.
     # _resolved_unknown_writes: the value of `Seen.unsure` at the last query. A difference sends a query to the primary.
 
     Warning, Error = errors.Warning, errors.Error
@@ -346,20 +348,20 @@ class Connection:
         "__weakref__",
         "_autocommit",
         "_closed",
-        "_commit_error",
         "_commit_lock",
         "_handled_in_doubt_write_count",
         "_isolation_level",
+        "_last_commit_error",
         "_latest_request_in_transaction",
+        "_open_savepoint_names",
         "_pragma_settings",
         "_row_factory",
-        "_savepoints",
         "_server_cursors",
         "_session",
         "_shared_bookmark",
         "_transaction",
         "_transaction_lock",
-        "_uncommitted_writes",
+        "_uncommitted_write_tracker",
         "is_current",
         "text_factory",
         "timeout",
@@ -369,7 +371,7 @@ class Connection:
     def __init__(
         self,
         session: Session,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float = DEFAULT_TIMEOUT_SECONDS,
         seen: Seen | None = None,
         isolation_level: str | None = "",
         autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
@@ -379,15 +381,15 @@ class Connection:
         self._session, self._shared_bookmark = session, seen or Seen()
         self._handled_in_doubt_write_count = 0
         self._closed = False
-        self._commit_error: BaseException | None = None
+        self._last_commit_error: BaseException | None = None
         self.is_current = False
         self._pragma_settings = PragmaSettings()
         self._server_cursors: weakref.WeakSet[ServerCursorReader] = weakref.WeakSet()
         self._latest_request_in_transaction: object = None
         self._transaction: Transaction | None = None
         self._transaction_lock, self._commit_lock = threading.RLock(), threading.RLock()
-        self._uncommitted_writes = UncommittedWrites()
-        self._savepoints: list[str] = []
+        self._uncommitted_write_tracker = UncommittedWriteTracker()
+        self._open_savepoint_names: list[str] = []
         self._row_factory: RowFactory | None = None
         self._isolation_level, self._autocommit = normalize_isolation_level(isolation_level), autocommit
 
@@ -459,7 +461,7 @@ class Connection:
 
         If `commit` fails because of a constraint violation, the value stays true until you call `rollback`.
         """
-        return self._transaction is not None or isinstance(self._commit_error, errors.IntegrityError)
+        return self._transaction is not None or isinstance(self._last_commit_error, errors.IntegrityError)
 
     @property
     def row_factory(self) -> RowFactory | None:
@@ -536,7 +538,7 @@ class Connection:
             assert total.fetchone() == (9,)
             ```
         """
-        with errors.translating_errors():
+        with errors.translate_to_dbapi_errors():
             texts = [
                 build_validated_statement(Mode.RUN, sql, to_positional_values(sql, parameters))
                 for sql, parameters in work
@@ -572,7 +574,7 @@ class Connection:
     def rollback(self) -> None:
         """Roll back the open transaction. Do nothing if no transaction is open or `autocommit` is True."""
         self.check_open()
-        if self._autocommit is not True or self._commit_error is not None:
+        if self._autocommit is not True or self._last_commit_error is not None:
             self._end_transaction(Transaction.rollback)
 
     def close(self) -> None:
@@ -580,7 +582,7 @@ class Connection:
 
         Uncommitted writes are rolled back, with an `UncommittedWritesWarning`.
         """
-        discards_writes = bool(self._uncommitted_writes)
+        discards_writes = bool(self._uncommitted_write_tracker)
         if not self._closed:
             self._end_transaction(Transaction.rollback)
         self._closed = True
@@ -588,7 +590,7 @@ class Connection:
             for later in [*self._server_cursors]:
                 later.close()
         if discards_writes:
-            self._uncommitted_writes.warn_discarded_writes()
+            self._uncommitted_write_tracker.warn_discarded_writes()
 
     def iterdump(self, **options: Any) -> Iterator[str]:
         """Return an iterator over SQL statements that recreate the database, exactly as in `sqlite3`.
@@ -649,7 +651,7 @@ class Connection:
         Return its first batch of rows, whether it wrote, and a reader for any further batches.
         """
         self.check_open()
-        with errors.translating_errors():
+        with errors.translate_to_dbapi_errors():
             text = build_validated_statement(Mode.RUN, sql, to_positional_values(sql, parameters))
         if is_empty_sql(sql):
             return build_client_side_result(), False, None
@@ -659,7 +661,7 @@ class Connection:
             return rows, False, None
         answer, later = (
             self._run_statements(
-                [text if words[0] in _WRITE_KEYWORDS else with_server_cursor_enabled(text)],
+                [text if words[0] in _IMPLICIT_BEGIN_KEYWORDS else with_server_cursor_enabled(text)],
                 Mode.RUN,
                 words[0],
             ),
@@ -673,7 +675,7 @@ class Connection:
 
     def next_batch(self, later: ServerCursorReader) -> RowBatch:
         """Internal: wait for the next rows of a large result."""
-        with errors.translating_errors():
+        with errors.translate_to_dbapi_errors():
             return later.next_batch_blocking()
 
     def run_many(self, sql: str, rows: Iterable[Parameters]) -> int:
@@ -732,8 +734,8 @@ class Connection:
             raise errors.ProgrammingError(
                 f"the script must be a str, not {type(sql).__name__}. Nothing was run"
             )
-        with errors.translating_errors():
-            texts = [build_validated_statement(Mode.RUN, one) for one in statements(sql)]
+        with errors.translate_to_dbapi_errors():
+            texts = [build_validated_statement(Mode.RUN, one) for one in split_sql_statements(sql)]
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
             self._commit()
         is_batch = not any(
@@ -771,11 +773,11 @@ class Connection:
     # Transactions
 
     def _commit_or_raise_earlier_failure(self) -> None:
-        if self._commit_error is not None:
-            unknown = getattr(self._commit_error, "may_have_applied", True)
+        if self._last_commit_error is not None:
+            unknown = getattr(self._last_commit_error, "may_have_applied", True)
             raise errors.OperationalError(
                 _PREVIOUS_COMMIT_FAILED_MESSAGE, may_have_applied=unknown
-            ) from self._commit_error
+            ) from self._last_commit_error
         self._commit()
 
     def _commit(self) -> None:
@@ -797,9 +799,9 @@ class Connection:
         with self._transaction_lock:
             if since is not None and self._latest_request_in_transaction is not since:
                 return
-            transaction, self._commit_error = self._take_and_clear_transaction(), None
+            transaction, self._last_commit_error = self._take_and_clear_transaction(), None
         if transaction is not None:
-            with errors.translating_errors():
+            with errors.translate_to_dbapi_errors():
                 end(transaction)
 
     def _commit_open_transaction(self, end: Callable[[Transaction], object]) -> None:
@@ -811,13 +813,13 @@ class Connection:
             with self._updating_shared_bookmark():
                 end(transaction)
         except BaseException as error:  # includes KeyboardInterrupt
-            self._commit_error = error
+            self._last_commit_error = error
             raise
 
     def _take_and_clear_transaction(self) -> Transaction | None:
         transaction, self._transaction = self._transaction, None
-        self._savepoints.clear()
-        self._uncommitted_writes.clear()
+        self._open_savepoint_names.clear()
+        self._uncommitted_write_tracker.clear()
         self._pragma_settings.on_transaction_end()
         return transaction
 
@@ -837,7 +839,7 @@ class Connection:
         `OutcomeUnknown`, their next queries go to the primary. raylite errors become DB-API errors.
         """
         try:
-            with errors.translating_errors():
+            with errors.translate_to_dbapi_errors():
                 yield
         except errors.OutcomeUnknown:
             self._shared_bookmark.unsure += 1
@@ -863,14 +865,14 @@ class Connection:
                 Transaction.rollback
             ) if first == "ROLLBACK" else self._commit_or_raise_earlier_failure()
         elif first in ("SAVEPOINT", "RELEASE", "ROLLBACK"):
-            name = savepoint_name(text.sql)
+            name = parse_savepoint_name(text.sql)
             self._run_statements([text], Mode.RUN, first)
-            if first == "SAVEPOINT" and (begins or self._savepoints):
-                self._savepoints.append(name)
-            elif first == "RELEASE" and name in self._savepoints:
-                while self._savepoints.pop() != name:
+            if first == "SAVEPOINT" and (begins or self._open_savepoint_names):
+                self._open_savepoint_names.append(name)
+            elif first == "RELEASE" and name in self._open_savepoint_names:
+                while self._open_savepoint_names.pop() != name:
                     pass
-                if not self._savepoints:
+                if not self._open_savepoint_names:
                     self._commit()
         else:
             return None
@@ -882,7 +884,9 @@ class Connection:
         if pragma is None:
             return None
         if pragma.name != "busy_timeout":
-            return self._pragma_settings.run(pragma, in_transaction=self._transaction is not None)
+            return self._pragma_settings.try_run_on_client(
+                pragma, in_transaction=self._transaction is not None
+            )
         if pragma.value is not None:
             self.timeout = max(_MIN_TIMEOUT_SECONDS, parse_busy_timeout_ms(pragma.value) / 1000)
         return build_client_side_result("timeout", round(self.timeout * 1000))
@@ -892,7 +896,7 @@ class Connection:
         if word in ("BEGIN", "SAVEPOINT"):
             return True
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
-            return self._isolation_level is not None and word in _WRITE_KEYWORDS
+            return self._isolation_level is not None and word in _IMPLICIT_BEGIN_KEYWORDS
         return not self._autocommit
 
     def _run_batch(self, texts: list[Statement]) -> list[Rows]:
@@ -908,9 +912,9 @@ class Connection:
         if self.text_factory is not str:
             texts = [msgspec.structs.replace(one, raw_text=True) for one in texts]
         with self._commit_lock:  # wait for another thread's commit, so that this query sees its writes
-            if isinstance(self._commit_error, errors.IntegrityError):
-                raise errors.OperationalError(_PREVIOUS_COMMIT_FAILED_MESSAGE) from self._commit_error
-            self._commit_error = None
+            if isinstance(self._last_commit_error, errors.IntegrityError):
+                raise errors.OperationalError(_PREVIOUS_COMMIT_FAILED_MESSAGE) from self._last_commit_error
+            self._last_commit_error = None
             alone = self._transaction is None and not self._should_begin_transaction(word)
         seen, unsure = self._shared_bookmark.bookmark, self._shared_bookmark.unsure
         with self._updating_shared_bookmark():
@@ -952,7 +956,7 @@ class Connection:
             elif any(one.meta.changed_db for one in answer.results):
                 with self._transaction_lock:
                     if self._transaction is transaction:  # another thread may have ended it
-                        self._uncommitted_writes.record_write()
+                        self._uncommitted_write_tracker.record_write()
         except BaseException:
             if is_own:
                 transaction.rollback()
@@ -966,8 +970,8 @@ class Connection:
 
 
 def resolve_timeout(session: Session, timeout: float) -> float:
-    """Return the timeout, or the session's default in place of `DEFAULT_TIMEOUT`."""
-    return session._seconds if timeout is DEFAULT_TIMEOUT else timeout  # pyright: ignore[reportPrivateUsage]
+    """Return the timeout, or the session's default in place of `DEFAULT_TIMEOUT_SECONDS`."""
+    return session._seconds if timeout is DEFAULT_TIMEOUT_SECONDS else timeout  # pyright: ignore[reportPrivateUsage]
 
 
 def _apply_text_factory(rows: RowBatch, factory: Callable[[bytes], Any], encoding: str) -> RowBatch:

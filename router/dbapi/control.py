@@ -39,7 +39,7 @@ def check_single_transaction_command(sql: str, keyword: str) -> None:
         )
 
 
-def savepoint_name(sql: str) -> str:
+def parse_savepoint_name(sql: str) -> str:
     """Return the name in a SAVEPOINT or RELEASE statement in upper case, or ""."""
     found = _SAVEPOINT_PATTERN.match(sql)
     return found[1].strip("\"'`[]").upper() if found else ""

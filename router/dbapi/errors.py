@@ -149,7 +149,7 @@ def raise_as_dbapi_error(error: own.Error) -> NoReturn:
 
 
 @contextmanager
-def translating_errors() -> Generator[None]:
+def translate_to_dbapi_errors() -> Generator[None]:
     """Translate any raylite error that the block raises to its DB-API error."""
     try:
         yield

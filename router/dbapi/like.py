@@ -11,7 +11,7 @@ from raylite.policies.query import Statement
 from raylite.policies.sql.tokens import Token, TokenKind, tokens
 from raylite.router.dbapi import errors
 
-_GLOB_WILDCARDS: Final = {"%": "*", "_": "?"}
+_LIKE_TO_GLOB_WILDCARDS: Final = {"%": "*", "_": "?"}
 _MAX_TOKENS_READ_AFTER_LIKE: Final = 8
 """The number of tokens to examine after LIKE.
 
@@ -86,8 +86,8 @@ def _like_pattern_to_glob(pattern: str, escape: str | None) -> str:
     """Translate a LIKE pattern to a GLOB pattern."""
     parts, characters = list[str](), iter(pattern)
     for character in characters:
-        if character != escape and character in _GLOB_WILDCARDS:
-            parts.append(_GLOB_WILDCARDS[character])
+        if character != escape and character in _LIKE_TO_GLOB_WILDCARDS:
+            parts.append(_LIKE_TO_GLOB_WILDCARDS[character])
         else:
             literal = next(characters, "") if character == escape else character
             parts.append(f"[{literal}]" if literal in ("*", "?", "[") else literal)

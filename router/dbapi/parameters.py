@@ -17,7 +17,7 @@ from raylite.router.execution.parameters import to_sqlite_values
 Parameters = Sequence[Any] | Mapping[str, Any]
 """A statement's parameters: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
 _TYPES_WITHOUT_ADAPTER: Final = frozenset((int, float, str, bytes, bool, type(None), bytearray, memoryview))
-_SQLITE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))
+_DIRECTLY_BINDABLE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))
 
 
 def to_positional_values(sql: str, parameters: object) -> tuple[Value, ...]:
@@ -26,7 +26,9 @@ def to_positional_values(sql: str, parameters: object) -> tuple[Value, ...]:
     A mapping supplies the values of named parameters. Other types than SQLite's go through the adapters that are
     registered with `sqlite3`, which include adapters for dates.
     """
-    if parameters.__class__ is tuple and _SQLITE_TYPES.issuperset(map(type, cast("tuple[Any]", parameters))):
+    if parameters.__class__ is tuple and _DIRECTLY_BINDABLE_TYPES.issuperset(
+        map(type, cast("tuple[Any]", parameters))
+    ):
         return cast("tuple[Value, ...]", parameters)
     if isinstance(parameters, Mapping):
         return to_positional_values("", _named_values_in_order(sql, cast("Mapping[str, Any]", parameters)))

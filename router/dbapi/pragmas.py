@@ -52,7 +52,7 @@ class PragmaSettings:
         self.changed_pragma_sql_by_name: dict[str, str] = {}
         self.is_like_case_sensitive = False
 
-    def run(self, pragma: Pragma, *, in_transaction: bool) -> Rows | None:
+    def try_run_on_client(self, pragma: Pragma, *, in_transaction: bool) -> Rows | None:
         """Apply a PRAGMA and return its result. Return None if the server must run it."""
         name, value = pragma
         if name == "case_sensitive_like":

@@ -45,7 +45,7 @@ def DateFromTicks(ticks: float) -> str:
     Args:
         ticks: The Unix timestamp, in seconds.
     """
-    return _local_datetime(ticks).date().isoformat()
+    return _local_datetime_from_timestamp(ticks).date().isoformat()
 
 
 def TimeFromTicks(ticks: float) -> str:
@@ -54,7 +54,7 @@ def TimeFromTicks(ticks: float) -> str:
     Args:
         ticks: The Unix timestamp, in seconds. Fractions of a second are dropped.
     """
-    return _local_datetime(ticks).time().isoformat()
+    return _local_datetime_from_timestamp(ticks).time().isoformat()
 
 
 def TimestampFromTicks(ticks: float) -> str:
@@ -63,10 +63,10 @@ def TimestampFromTicks(ticks: float) -> str:
     Args:
         ticks: The Unix timestamp, in seconds. Fractions of a second are dropped.
     """
-    return _local_datetime(ticks).isoformat(" ")
+    return _local_datetime_from_timestamp(ticks).isoformat(" ")
 
 
-def _local_datetime(ticks: float) -> datetime.datetime:
+def _local_datetime_from_timestamp(ticks: float) -> datetime.datetime:
     return datetime.datetime.fromtimestamp(int(ticks))
 
 

@@ -15,12 +15,12 @@ class UncommittedWritesWarning(RuntimeWarning):
     """
 
 
-class UncommittedWrites:
+class UncommittedWriteTracker:
     """Tracks whether one connection has uncommitted writes. The connection's lock protects it."""
 
     def __init__(self) -> None:
         self._connect_call_location = _caller_location()
-        self._discard_warning_finalizer: weakref.finalize[[str, int], UncommittedWrites] | None = None
+        self._discard_warning_finalizer: weakref.finalize[[str, int], UncommittedWriteTracker] | None = None
 
     def __bool__(self) -> bool:
         return self._discard_warning_finalizer is not None and self._discard_warning_finalizer.alive

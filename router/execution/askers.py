@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from raylite.policies.config import Config
-from raylite.policies.query import InternalSqlText, Mode, Query, Statement, Value
+from raylite.policies.query import Mode, Query, RayliteGeneratedSql, Statement, Value
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.results import (
-    TimedResponse,
+    TimedQueryResponse,
     response_or_raise,
 )
 from raylite.router.query.router import Router
-from raylite.router.query.write import WritePermit
+from raylite.router.query.write import RevocableWritePermit
 
 
 class QueryExecutor(Protocol):
@@ -35,7 +35,7 @@ class QueryExecutor(Protocol):
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedResponse | None:
+    ) -> TimedQueryResponse | None:
         """Try to run a read-only query on the calling thread, without the event loop.
 
         Return the response, or None if the caller must use `run_query` instead. `seconds` is the timeout,
@@ -48,8 +48,8 @@ class QueryExecutor(Protocol):
         mode: Mode,
         statements: tuple[Statement, ...],
         seconds: float | None,
-        permit: WritePermit | None = None,
-    ) -> TimedResponse:
+        permit: RevocableWritePermit | None = None,
+    ) -> TimedQueryResponse:
         """Run a query and return its response, or raise its error.
 
         `seconds` is the timeout, or None for the default. A thread that stops waiting for the query can
@@ -64,10 +64,10 @@ async def run_internal_select(
     """Run a SELECT that raylite itself issues, not the application, and return its rows.
 
     If the user has lowered the limits on result size (`result_rows` and `result_bytes`), the lower
-    limits do not apply to this query. See `InternalSqlText`.
+    limits do not apply to this query. See `RayliteGeneratedSql`.
     """
     asked = await asker.run_query(
-        Mode.RUN, (build_validated_statement(Mode.RUN, InternalSqlText(sql), params),), seconds
+        Mode.RUN, (build_validated_statement(Mode.RUN, RayliteGeneratedSql(sql), params),), seconds
     )
     return asked.answer.results[0].rows
 
@@ -93,7 +93,7 @@ class PrimaryAsker:
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedResponse | None:
+    ) -> TimedQueryResponse | None:
         """Try to run a fast read on the primary from the calling thread.
 
         See `QueryExecutor.try_read_on_calling_thread`.
@@ -109,8 +109,8 @@ class PrimaryAsker:
         mode: Mode,
         statements: tuple[Statement, ...],
         seconds: float | None,
-        permit: WritePermit | None = None,
-    ) -> TimedResponse:
+        permit: RevocableWritePermit | None = None,
+    ) -> TimedQueryResponse:
         """Run a query and return its response. If the caller is cancelled, a write may still take effect."""
         given = resolve_timeout_seconds(seconds, self.seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)

@@ -11,7 +11,7 @@ from collections.abc import Coroutine
 from concurrent.futures import CancelledError, Future
 from typing import TypeVar
 
-from raylite.actors.platform.executor import DaemonExecutor
+from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown, Unreachable
 from raylite.router.execution.exit_order import register_exit_handler
@@ -41,7 +41,7 @@ class BackgroundLoop:
         with self._lock:
             if self._loop is None:
                 self._loop = uvloop.new_event_loop()
-                self._loop.set_default_executor(DaemonExecutor(_EXECUTOR_THREAD_COUNT, "raylite"))
+                self._loop.set_default_executor(DaemonThreadPoolExecutor(_EXECUTOR_THREAD_COUNT, "raylite"))
                 self._thread = threading.Thread(
                     target=_run_loop, args=(self._loop,), name="raylite", daemon=True
                 )

@@ -17,13 +17,13 @@ from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.background import background
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.execution.results import Meta, TimedResponse, results_from_response
+from raylite.router.execution.results import Meta, TimedQueryResponse, results_from_response
 from raylite.router.query.cursor import CursorBatchFetcher
 from raylite.router.query.router import Router
 
 RowBatch = list[tuple[Value, ...]]
 
-_BATCH_DECODER: Final = msgspec.msgpack.Decoder(RowBatch)
+_ROW_BATCH_DECODER: Final = msgspec.msgpack.Decoder(RowBatch)
 
 
 def with_server_cursor_enabled(statement: Statement) -> Statement:
@@ -97,7 +97,7 @@ class ServerCursorReader:
 
     def _decode_batch(self, batch: CursorBatch) -> RowBatch:
         try:
-            rows = _BATCH_DECODER.decode(batch.encoded_rows)
+            rows = _ROW_BATCH_DECODER.decode(batch.encoded_rows)
         except ValueError as error:
             raise CursorLost(self._database_name, f"a batch of rows is damaged: {error}") from error
         self.is_complete = batch.is_last
@@ -123,7 +123,7 @@ class _RowStreamBase:
     """The state that `RowStream` and `AsyncRowStream` share."""
 
     def __init__(
-        self, router: Router, asked: TimedResponse, seconds: float, loop: asyncio.AbstractEventLoop
+        self, router: Router, asked: TimedQueryResponse, seconds: float, loop: asyncio.AbstractEventLoop
     ) -> None:
         answer, first = asked.answer, asked.answer.results[0]
         self._cursor_reader = ServerCursorReader(router, answer, seconds, loop) if answer.cursor else None

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.policies.query import InternalSqlText, Mode, Query, Statement, Value
+from raylite.policies.query import Mode, Query, RayliteGeneratedSql, Statement, Value
 from raylite.policies.sql.tokens import TokenKind, tokens_of_kinds
 from raylite.policies.sql.validation import validate_query
 from raylite.router.execution.conversion import Bindable, to_sqlite_value, type_name
@@ -19,7 +19,7 @@ from raylite.router.execution.conversion import Bindable, to_sqlite_value, type_
 StatementT = TypeVar("StatementT")
 Parameters = Sequence[Bindable] | Mapping[str, Bindable]
 """The values for a statement: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
-_SQLITE_TYPES: Final = frozenset({int, float, str, bytes, type(None)})
+_DIRECTLY_BINDABLE_TYPES: Final = frozenset({int, float, str, bytes, type(None)})
 _PARAMETER_NAME_CACHE_SIZE: Final = 16
 """The number of statements whose parameter names are cached, so that `executemany` parses its SQL only once."""
 
@@ -45,7 +45,7 @@ def build_validated_statement(mode: Mode, sql: object, params: tuple[Value, ...]
         raise ParameterError(f"the SQL must be a str, not {type_name(sql)}")
     statement = (
         Statement(str(sql), params, is_own=True)
-        if sql.__class__ is InternalSqlText
+        if sql.__class__ is RayliteGeneratedSql
         else Statement(sql, params)
     )
     validate_query(Query("", mode, (statement,), "", 0.0))
@@ -95,7 +95,7 @@ def build_executemany_statement(sql: str, rows: Iterable[object]) -> Statement:
             given.append(row if row.__class__ is tuple else _order_parameter_values(text, row))
         except ParameterError as error:
             raise _add_row_number_to_error(len(given) + 1, error) from None
-    if not _SQLITE_TYPES.issuperset(map(type, chain.from_iterable(given))):
+    if not _DIRECTLY_BINDABLE_TYPES.issuperset(map(type, chain.from_iterable(given))):
         for at, row in enumerate(given):
             try:
                 given[at] = to_sqlite_values(row)

@@ -13,7 +13,7 @@ from raylite.policies.query import Answer, Rows, Value, error_from_failure
 from raylite.router.execution import frames, previews
 from raylite.router.execution.json_encoding import make_json_encodable
 from raylite.router.execution.records import Record, record_class_for_columns
-from raylite.router.query.ports import Reply
+from raylite.router.query.ports import QueryReply
 
 if TYPE_CHECKING:
     import pandas
@@ -103,12 +103,12 @@ class Result(msgspec.Struct, frozen=True, dict=True):
     @property
     def columns(self) -> tuple[str, ...]:
         """The names of the columns, in order, even if there are no rows. A name can occur more than once."""
-        return self._table[0]
+        return self._columns_and_rows[0]
 
     @property
     def rows(self) -> list[tuple[Value, ...]]:
         """The rows, each as a tuple with one value for each name in `columns`."""
-        return self._table[1]
+        return self._columns_and_rows[1]
 
     def fetchone(self) -> Record | None:
         """Return the next row that has not been fetched, or None after the last row, as a DB-API cursor does.
@@ -142,7 +142,7 @@ class Result(msgspec.Struct, frozen=True, dict=True):
             assert frame["qty"].sum() == 8
             ```
         """
-        return frames.to_pandas(*self._table)
+        return frames.to_pandas(*self._columns_and_rows)
 
     def to_arrow(self) -> pyarrow.Table:
         """Return the rows as an Arrow table.
@@ -160,7 +160,7 @@ class Result(msgspec.Struct, frozen=True, dict=True):
             assert table.num_rows == 2
             ```
         """
-        return frames.to_arrow(*self._table)
+        return frames.to_arrow(*self._columns_and_rows)
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         table: Any = self.to_arrow()  # the stubs leave the method untyped
@@ -184,22 +184,22 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         return [*map(record, self.rows[index])] if isinstance(index, slice) else record(self.rows[index])
 
     def __repr__(self) -> str:
-        return f"<result: {previews.format_text_preview(*self._table, self.meta.changes)}>"
+        return f"<result: {previews.format_text_preview(*self._columns_and_rows, self.meta.changes)}>"
 
     def __rich_repr__(self) -> None:  # type: ignore[override]
         """Make rich use `repr` instead of printing every row."""
 
     def _repr_html_(self) -> str:
-        return previews.format_html_preview(*self._table, self.meta.changes)
+        return previews.format_html_preview(*self._columns_and_rows, self.meta.changes)
 
     def __reduce__(self) -> tuple[Callable[..., Result], tuple[object, ...]]:
-        return _restored, (self.results, self.meta, self.success, self._table)
+        return _restored, (self.results, self.meta, self.success, self._columns_and_rows)
 
     def __copy__(self) -> Result:
-        return _restored(self.results, self.meta, self.success, self._table)
+        return _restored(self.results, self.meta, self.success, self._columns_and_rows)
 
     @cached_property
-    def _table(self) -> _ColumnsAndRows:
+    def _columns_and_rows(self) -> _ColumnsAndRows:
         """The column names, and the rows as tuples.
 
         `results_from_response` presets this value. For a result that was decoded from JSON, it is rebuilt from the row
@@ -214,7 +214,7 @@ class Result(msgspec.Struct, frozen=True, dict=True):
 
 def _restored(results: list[Row], meta: Meta, success: bool, table: _ColumnsAndRows) -> Result:
     result = Result(results, meta, success)
-    result.__dict__["_table"] = table
+    result.__dict__["_columns_and_rows"] = table
     return result
 
 
@@ -234,7 +234,7 @@ def results_from_response(answer: Answer, round_trip_ms: float, attempts: int) -
             stats.rows_written, attempts,
         )  # fmt: skip
         result = Result([dict(zip(rows.columns, row, strict=True)) for row in rows.rows], meta)
-        result.__dict__["_table"] = rows.columns, rows.rows
+        result.__dict__["_columns_and_rows"] = rows.columns, rows.rows
         found.append(result)
     return found
 
@@ -269,7 +269,7 @@ def first_row_or_value(rows: Rows, column: str | None) -> Row | Value:
     return found if column is None else found[column]
 
 
-class TimedResponse(msgspec.Struct, frozen=True):
+class TimedQueryResponse(msgspec.Struct, frozen=True):
     """A successful query response, with its number of attempts and its round-trip time.
 
     `attempts` is 0 for an in-process read.
@@ -280,8 +280,8 @@ class TimedResponse(msgspec.Struct, frozen=True):
     round_trip_ms: float
 
 
-def response_or_raise(reply: Reply) -> TimedResponse:
-    """Return the successful response in a `Reply`, or raise the error that the `Reply` carries."""
+def response_or_raise(reply: QueryReply) -> TimedQueryResponse:
+    """Return the successful response in a `QueryReply`, or raise the error that the `QueryReply` carries."""
     if isinstance(reply.answer, Answer):
-        return TimedResponse(reply.answer, reply.attempts, reply.round_trip_ms)
+        return TimedQueryResponse(reply.answer, reply.attempts, reply.round_trip_ms)
     raise error_from_failure(reply.answer)

@@ -25,14 +25,14 @@ from raylite.policies.sql.tokens import first_word
 from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import (
-    TimedResponse,
+    TimedQueryResponse,
     response_or_raise,
 )
 from raylite.router.execution.session_lock import SessionLock
-from raylite.router.query.ports import Reply
+from raylite.router.query.ports import QueryReply
 from raylite.router.query.request import QueryRequest
 from raylite.router.query.router import Router
-from raylite.router.query.write import WritePermit
+from raylite.router.query.write import RevocableWritePermit
 
 _ROW_WRITE_KEYWORDS: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
 """The first keywords of the SQL statements that update the value of SQLite's `changes()` function."""
@@ -67,10 +67,10 @@ class SessionAsker:
         self.config = router.config
         self.doubts: dict[bytes, Query] = {}
         self.recalls = (0, 0) if dialect is Dialect.RAYLITE else None
-        self.cancelled_query_reply: asyncio.Future[Reply] | None = None
-        self._lock = SessionLock(router.name)
+        self.cancelled_query_reply: asyncio.Future[QueryReply] | None = None
+        self._query_order_lock = SessionLock(router.name)
         self._foreign: BookmarkError | None = None
-        self._state_lock = threading.Lock()
+        self._bookmark_update_lock = threading.Lock()
 
     def __reduce__(self) -> tuple[Callable[..., SessionAsker], tuple[object, ...], dict[str, object]]:
         """Pickle the session, so that a copy in another process sees everything that this session has seen.
@@ -92,13 +92,13 @@ class SessionAsker:
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedResponse | None:
+    ) -> TimedQueryResponse | None:
         """Try to run a read on the calling thread. Return None if it must be sent from the event loop instead.
 
         Queries of the Cloudflare D1-compatible HTTP API come from remote users, so they never run on the
         calling thread.
         """
-        if self._dialect is not Dialect.RAYLITE or self.doubts or not self._lock.try_acquire():
+        if self._dialect is not Dialect.RAYLITE or self.doubts or not self._query_order_lock.try_acquire():
             return None
         try:
             state = self.state
@@ -111,15 +111,15 @@ class SessionAsker:
                 self.advance_bookmark(reply.answer.bookmark)
             return None if reply is None or self._foreign else response_or_raise(reply)
         finally:
-            self._lock.release()
+            self._query_order_lock.release()
 
     async def run_query(
         self,
         mode: Mode,
         statements: tuple[Statement, ...],
         seconds: float | None,
-        permit: WritePermit | None = None,
-    ) -> TimedResponse:
+        permit: RevocableWritePermit | None = None,
+    ) -> TimedQueryResponse:
         """Run a query after the session's earlier ones. See `QueryExecutor.run_query`.
 
         A query that is cancelled while it waits for its turn never runs. If it is cancelled after it was
@@ -137,20 +137,20 @@ class SessionAsker:
         mode: Mode,
         statements: tuple[Statement, ...],
         left: float,
-        permit: WritePermit | None,
-    ) -> Reply:
-        """Run a query after the session's earlier queries, and return its `Reply`.
+        permit: RevocableWritePermit | None,
+    ) -> QueryReply:
+        """Run a query after the session's earlier queries, and return its `QueryReply`.
 
         An error that the server reports is returned in the reply, not raised. `build` creates the query from the
         fields of `Query`.
         """
-        if not self._lock.try_acquire():
-            left = await self._lock.acquire(left)
+        if not self._query_order_lock.try_acquire():
+            left = await self._query_order_lock.acquire(left)
         if self.doubts:
             try:
                 left = await self.resolve_in_doubt_writes(left)
             except BaseException:  # a cancellation, too
-                self._lock.release()
+                self._query_order_lock.release()
                 raise
         state = self.state
         query = build(
@@ -160,7 +160,7 @@ class SessionAsker:
         try:
             request = self.router.start_query(query, permit)
         except BaseException:
-            self._lock.release()
+            self._query_order_lock.release()
             raise
         request.reply.add_done_callback(partial(self._on_reply, request))
         try:
@@ -188,10 +188,10 @@ class SessionAsker:
     def require_bookmark(self, bookmark: str) -> None:
         """Make the session's later queries see at least the state at `bookmark`.
 
-        An empty bookmark has no effect. See `SessionState.require_bookmark`.
+        An empty bookmark has no effect. See `SessionState.with_minimum_bookmark`.
         """
-        with self._state_lock:
-            self.state = self.state.require_bookmark(bookmark)
+        with self._bookmark_update_lock:
+            self.state = self.state.with_minimum_bookmark(bookmark)
 
     async def resolve_in_doubt_writes(self, seconds: float) -> float:
         """Ask the primary to decide each write whose response was lost. Return the part of `seconds` that remains.
@@ -237,7 +237,7 @@ class SessionAsker:
         else:  # a script has no key, so its outcome cannot be resolved
             self.require_bookmark(FIRST_PRIMARY)
 
-    def _on_reply(self, request: QueryRequest, reply: asyncio.Future[Reply]) -> None:
+    def _on_reply(self, request: QueryRequest, reply: asyncio.Future[QueryReply]) -> None:
         """Update the session's bookmark and in-doubt writes from a query's reply, and release the session lock."""
         if not reply.cancelled():
             failed = reply.exception()
@@ -252,12 +252,12 @@ class SessionAsker:
                 self.record_in_doubt_write(request.query)
             elif self.doubts:  # the caller was cancelled, but the outcome is now known
                 self.doubts.pop(request.query.key, None)
-        self._lock.release()
+        self._query_order_lock.release()
 
     def advance_bookmark(self, bookmark: str) -> None:
         """Move the session's bookmark forward to the bookmark of a response."""
         try:
-            with self._state_lock:
+            with self._bookmark_update_lock:
                 self.state = self.state.advance_bookmark(bookmark)
         except BookmarkError as error:
             self._foreign = error

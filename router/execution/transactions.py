@@ -24,9 +24,9 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Mode, Query, Statement
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.execution.results import TimedResponse, response_or_raise
+from raylite.router.execution.results import TimedQueryResponse, response_or_raise
 from raylite.router.execution.session_order import SessionAsker, last_rowid_and_changes_after_query
-from raylite.router.query.write import WritePermit
+from raylite.router.query.write import RevocableWritePermit
 
 _TRANSACTION_ID_BYTES: Final = 16
 
@@ -52,7 +52,7 @@ class TransactionExecutor:
             machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES),
             0,
         )
-        self._lock, self._lock_holder_and_waiter_count = asyncio.Lock(), 0
+        self._query_order_lock, self._lock_holder_and_waiter_count = asyncio.Lock(), 0
         self._abort_error: Error | None = None
         self._statement_interrupted_error = TransactionLost(
             self.router.name, "the client interrupted a running statement"
@@ -67,7 +67,7 @@ class TransactionExecutor:
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedResponse | None:
+    ) -> TimedQueryResponse | None:
         """Return None, which tells the caller to send the read through `run_query`.
 
         A transaction's reads must run on the primary's write connection.
@@ -79,8 +79,8 @@ class TransactionExecutor:
         mode: Mode,
         statements: tuple[Statement, ...],
         seconds: float | None,
-        permit: WritePermit | None = None,
-    ) -> TimedResponse:
+        permit: RevocableWritePermit | None = None,
+    ) -> TimedQueryResponse:
         """Run a query in the transaction. See `QueryExecutor.run_query`.
 
         After an SQL error, only the statement is rolled back. Any other error, or a cancellation, rolls back the whole
@@ -91,7 +91,7 @@ class TransactionExecutor:
         self._lock_holder_and_waiter_count += 1
         try:
             if self._lock_holder_and_waiter_count == 1:  # the lock is free, so the usual case needs no timer
-                await self._lock.acquire()
+                await self._query_order_lock.acquire()
             else:
                 left = await self._wait_for_lock(left)
             try:
@@ -101,7 +101,7 @@ class TransactionExecutor:
                     left = await self._session.resolve_in_doubt_writes(left)
                 return await self._send_query(mode, statements, left)
             finally:
-                self._lock.release()
+                self._query_order_lock.release()
         finally:
             self._lock_holder_and_waiter_count -= 1
 
@@ -110,7 +110,7 @@ class TransactionExecutor:
         deadline = boottime() + seconds
         try:
             async with asyncio.timeout(seconds):
-                await self._lock.acquire()
+                await self._query_order_lock.acquire()
         except TimeoutError:
             raise Unreachable(
                 f"database {self.router.name!r}",
@@ -185,7 +185,7 @@ class TransactionExecutor:
 
     async def _send_query(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedResponse:
+    ) -> TimedQueryResponse:
         if self.has_ended:
             raise ParameterError(
                 "a transaction cannot be used after its commit or rollback", "Start a new transaction."

@@ -16,7 +16,12 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
-from raylite.actors.features.calls.protocol import TO_PROCESS_CODEC, Finished, Invoke, Ready
+from raylite.actors.features.calls.protocol import (
+    TO_PROCESS_CODEC,
+    FunctionFinishedMessage,
+    ProcessReadyMessage,
+    RunFunctionRequest,
+)
 from raylite.actors.platform import machine
 from raylite.actors.platform.child import (
     PARENT_WATCH_THREAD_NAME,
@@ -46,9 +51,9 @@ def main(config_json: str, parent: PipeToParent) -> NoReturn:
         for is_stderr in (False, True)
     ]
 
-    def run(invoke: Invoke) -> Finished:
+    def run(invoke: RunFunctionRequest) -> FunctionFinishedMessage:
         sys.stdout, sys.stderr = streams
-        set_kill_alarm(invoke.seconds)
+        set_kill_alarm(invoke.timeout_seconds)
         finished = runner.run(invoke)
         clear_kill_alarm()
         if os.getpid() != pid:  # the function forked, and both processes returned
@@ -58,8 +63,8 @@ def main(config_json: str, parent: PipeToParent) -> NoReturn:
         return finished
 
     with suppress(ConnectionError, EOFError):
-        channel.send(Ready())
-        runner.serve(run)
+        channel.send(ProcessReadyMessage())
+        runner.serve_calls_from_primary(run)
     exit_child_process()
 
 

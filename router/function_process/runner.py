@@ -14,11 +14,11 @@ import msgspec
 
 from raylite.actors.features.calls.protocol import (
     SHORT_CALL_THRESHOLD_SECONDS,
-    Finished,
-    Invoke,
+    FunctionFinishedMessage,
+    FunctionQueryRequest,
     MessageToProcess,
-    Printed,
-    Step,
+    PrintedOutputMessage,
+    RunFunctionRequest,
 )
 from raylite.actors.platform.child import MessageChannel
 from raylite.actors.platform.machine import boottime
@@ -33,7 +33,7 @@ from raylite.router.features.calls.captures import (
     are_same_captured_objects,
     collect_captured_objects,
 )
-from raylite.router.features.calls.pickling import pickle_response
+from raylite.router.features.calls.pickling import pickle_result_or_exception
 from raylite.router.features.calls.query_executor import FunctionQueryExecutor, run_without_event_loop
 
 _MAX_EXCEPTION_MESSAGE_CHARACTERS: Final = 1000
@@ -57,11 +57,11 @@ class FunctionTransaction(Transaction):
 
     def commit(self, *, timeout: float | None = None) -> None:
         """Mark the transaction to commit when the function ends, even if the function raises an exception later."""
-        run_without_event_loop(self._inner.commit(timeout=timeout))
+        run_without_event_loop(self._async_transaction.commit(timeout=timeout))
 
     def rollback(self) -> None:
         """Mark the transaction to roll back when the function ends, even if the function returns normally."""
-        self._inner.leave()
+        self._async_transaction.leave()
 
 
 class _UnpickledFunction(NamedTuple):
@@ -85,18 +85,21 @@ class FunctionRunner:
 
     def __init__(self, channel: MessageChannel[MessageToProcess], config: Config) -> None:
         self._channel_to_primary, self._config = channel, config
-        self._channel_lock = threading.RLock()
+        self._channel_to_primary_lock = threading.RLock()
         self._function_cache: dict[bytes, _UnpickledFunction] = {}
         self._print_quota_bytes_left = -1
-        self._queued_invocation: Invoke | None = None
+        self._next_queued_function_call: RunFunctionRequest | None = None
 
-    def serve(self, run: Callable[[Invoke], Finished]) -> None:
+    def serve_calls_from_primary(self, run: Callable[[RunFunctionRequest], FunctionFinishedMessage]) -> None:
         """Receive invocations from the primary and send back their results, until the channel fails.
 
         The callback `run`, a wrapper of `FunctionRunner.run`, executes each invocation.
         """
-        while isinstance(invoke := self._queued_invocation or self._channel_to_primary.receive(), Invoke):
-            self._queued_invocation, began = None, boottime()
+        while isinstance(
+            invoke := self._next_queued_function_call or self._channel_to_primary.receive(),
+            RunFunctionRequest,
+        ):
+            self._next_queued_function_call, began = None, boottime()
             finished = run(invoke)
             is_usual = not (
                 finished.failure
@@ -104,36 +107,40 @@ class FunctionRunner:
                 or len(finished.pickled_result) > limits.OUTCOME_BYTES
             )
             if (
-                self._queued_invocation is not None
+                self._next_queued_function_call is not None
                 and is_usual
                 and boottime() < began + SHORT_CALL_THRESHOLD_SECONDS
             ):
                 finished = msgspec.structs.replace(finished, starts_next_call=True)
             else:
-                self._queued_invocation = None  # the primary may end the group
+                self._next_queued_function_call = None  # the primary may end the group
             self._channel_to_primary.send(finished)
             del invoke, finished  # they may be large, and the next call far off
 
-    def run(self, invoke: Invoke) -> Finished:
-        """Run one function invocation, and return the `Finished` message with its result or exception."""
+    def run(self, invoke: RunFunctionRequest) -> FunctionFinishedMessage:
+        """Run one function invocation, and return the `FunctionFinishedMessage` with its result or exception."""
         asker = FunctionQueryExecutor(
-            invoke.database, invoke.database_id, invoke.session_counters, self._config, self._query_primary
+            invoke.database_name,
+            invoke.database_id,
+            invoke.last_rowid_and_changes,
+            self._config,
+            self._query_primary,
         )
         self._print_quota_bytes_left = limits.CALL_OUTPUT_BYTES
         try:
             try:
                 pickled = self._call_function(invoke, asker)
             finally:
-                with self._channel_lock:  # waits for a query of another thread
+                with self._channel_to_primary_lock:  # waits for a query of another thread
                     asker.has_ended, self._print_quota_bytes_left = True, -1
         except _FunctionPickleError as failed:
             reason, advice = failed.args
             failure = reason, _format_traceback(failed.__cause__), advice
-            return Finished(
+            return FunctionFinishedMessage(
                 b"", asker.requested_commit_or_rollback is Mode.COMMIT, asker.last_rowid_and_changes, failure
             )
         except MemoryError:
-            return Finished(
+            return FunctionFinishedMessage(
                 b"", False, asker.last_rowid_and_changes, ("ran out of memory", "", ""), is_out_of_memory=True
             )
         except BaseException as error:  # noqa: BLE001 - it belongs to the caller
@@ -142,37 +149,39 @@ class FunctionRunner:
                 _format_traceback(error),
                 _advice_for_error(error),
             )
-            return Finished(
+            return FunctionFinishedMessage(
                 _pickle_exception(error),
                 asker.requested_commit_or_rollback is Mode.COMMIT,
                 asker.last_rowid_and_changes,
                 failure,
             )
-        return Finished(
+        return FunctionFinishedMessage(
             pickled, asker.requested_commit_or_rollback is not Mode.ROLLBACK, asker.last_rowid_and_changes
         )
 
     def forward_printed_output(self, data: bytes, *, is_stderr: bool) -> None:
         """Send the function's printed output to the primary, which reports it as truncated if it exceeds the limit."""
-        with self._channel_lock:
+        with self._channel_to_primary_lock:
             if self._print_quota_bytes_left >= 0:
-                self._channel_to_primary.send(Printed(data[: self._print_quota_bytes_left + 1], is_stderr))
+                self._channel_to_primary.send(
+                    PrintedOutputMessage(data[: self._print_quota_bytes_left + 1], is_stderr)
+                )
                 self._print_quota_bytes_left -= len(data)
 
     def _query_primary(
         self, asker: FunctionQueryExecutor, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> Answer | Failure:
-        step = Step(mode, statements, seconds, asker.last_rowid_and_changes)
-        with self._channel_lock:
+        step = FunctionQueryRequest(mode, statements, seconds, asker.last_rowid_and_changes)
+        with self._channel_to_primary_lock:
             asker.check_transaction_open()
             self._channel_to_primary.send(step)
-            while isinstance(response := self._channel_to_primary.receive(), Invoke):
-                self._queued_invocation = response
+            while isinstance(response := self._channel_to_primary.receive(), RunFunctionRequest):
+                self._next_queued_function_call = response
             if isinstance(response, Failure):  # the transaction may be lost
-                self._queued_invocation = None
+                self._next_queued_function_call = None
         return response
 
-    def _call_function(self, invoke: Invoke, asker: FunctionQueryExecutor) -> bytes:
+    def _call_function(self, invoke: RunFunctionRequest, asker: FunctionQueryExecutor) -> bytes:
         try:
             loaded, arguments = self._load_function(invoke), pickle.loads(invoke.pickled_arguments)
         except MemoryError:
@@ -188,7 +197,7 @@ class FunctionRunner:
         else:
             result = loaded.function(FunctionTransaction(inner, self._config.max_query_seconds), *arguments)
         try:
-            return pickle_response(result)
+            return pickle_result_or_exception(result)
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001 - a class can raise anything while it is pickled
@@ -200,7 +209,7 @@ class FunctionRunner:
                 f"returned a result that cannot be pickled: {_describe_exception(error)}", advice
             ) from None
 
-    def _load_function(self, invoke: Invoke) -> _UnpickledFunction:
+    def _load_function(self, invoke: RunFunctionRequest) -> _UnpickledFunction:
         """Unpickle the user's function, or return a cached copy.
 
         The cached copy is not used if an earlier call changed the objects that the function captures.
@@ -231,7 +240,7 @@ def _pickle_exception(error: BaseException) -> bytes:
     Exceptions such as `SystemExit` are not sent, because they would end the caller's program.
     """
     try:
-        pickled = pickle_response(error) if isinstance(error, Exception) else b""
+        pickled = pickle_result_or_exception(error) if isinstance(error, Exception) else b""
     except Exception:  # noqa: BLE001 - the caller gets a `FunctionError` with the traceback
         return b""
     return pickled if len(pickled) <= _MAX_PICKLED_EXCEPTION_BYTES else b""

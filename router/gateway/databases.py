@@ -8,7 +8,7 @@ from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.listing import fetch_database_page
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.router.client.admin import open_database_handle
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.runtime import Runtime
@@ -16,7 +16,7 @@ from raylite.router.http.ports import TargetDatabase
 from raylite.router.query.router import Router
 
 
-class GatewayDatabases:
+class GatewayDatabaseManager:
     """Finds and manages databases for the HTTP API, on one event loop and for one client region.
 
     Implements `DatabaseFinder` and `DatabaseManager`. The route of a database that is not hibernating
@@ -24,36 +24,36 @@ class GatewayDatabases:
     """
 
     def __init__(self, runtime: Runtime, region: str) -> None:
-        self._client_runtime, self._region = runtime, region
+        self._client_runtime, self._client_region = runtime, region
         self._transport = runtime.transport_for_region(region)
         self._routers_by_database_id: OrderedDict[str, Router] = OrderedDict()
 
     # Databases
 
-    async def find(self, name: str) -> TargetDatabase:
+    async def find_query_target(self, name: str) -> TargetDatabase:
         """Return the router and id of the database with this name or id.
 
         The registry is asked only if the database's route is not cached.
         """
-        known = self._client_runtime.routing_watcher.cached_route(
+        known = self._client_runtime.routing_table_watcher.cached_route(
             name
         ) or await self._look_up_and_cache_route(name)
         return TargetDatabase(self._get_router(known.name, known.database_id), known.database_id)
 
-    async def database_id(self, name: str) -> str:
+    async def look_up_database_id(self, name: str) -> str:
         """Return the id of the database with this name or id.
 
         Raises `DatabaseNotFound` if there is none, or `Unreachable` if the registry does not respond.
         """
         return (
-            self._client_runtime.routing_watcher.cached_route(name)
+            self._client_runtime.routing_table_watcher.cached_route(name)
             or await self._look_up_and_cache_route(name)
         ).database_id
 
     async def _look_up_and_cache_route(self, name: str) -> DatabaseEntry:
         """Look up a database and keep its route, so that the query that follows needs no second lookup."""
         entry = await self.lookup(name)
-        self._client_runtime.routing_watcher.cache_route_from_registry(entry)
+        self._client_runtime.routing_table_watcher.cache_route_from_registry(entry)
         return entry
 
     def _get_router(self, name: str, database_id: str) -> Router:
@@ -65,7 +65,11 @@ class GatewayDatabases:
         router = self._routers_by_database_id.pop(database_id, None)
         if router is None or router.name != name:
             router = Router(
-                name, self._region, self._transport, self._transport, self._client_runtime.settings.config
+                name,
+                self._client_region,
+                self._transport,
+                self._transport,
+                self._client_runtime.settings.config,
             )
         self._routers_by_database_id[database_id] = router
         if len(self._routers_by_database_id) > limits.MAX_GATEWAY_CACHED_ROUTERS:
@@ -77,27 +81,27 @@ class GatewayDatabases:
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
         """Create a database. See `DatabaseManager.create`."""
         with outcome_unknown_if_unreachable(name):
-            return await ray_calls.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).create(
-                name, location_hint, self._region, replication
+            return await ray_calls.actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).create(
+                name, location_hint, self._client_region, replication
             )
 
-    async def list_page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
+    async def list_page(self, pattern: str, offset: int, limit: int) -> PageOfDatabaseEntries:
         """Return one page of the list of databases. See `DatabaseManager.list_page`."""
         return await fetch_database_page(ray_calls.call, pattern, offset=offset, limit=limit)
 
     async def lookup(self, name: str) -> DatabaseEntry:
         """Return a database's catalogue entry. See `DatabaseManager.lookup`."""
-        return await ray_calls.peers.registry().lookup(name)
+        return await ray_calls.actor_client.registry_proxy().lookup(name)
 
     async def open(self, name: str) -> AsyncDatabase:
         """Return a handle for a database. See `DatabaseManager.open`."""
-        return open_database_handle(self._client_runtime, await self.lookup(name), self._region)
+        return open_database_handle(self._client_runtime, await self.lookup(name), self._client_region)
 
-    async def set_replication(self, name: str, replication: str) -> DatabaseEntry:
-        """Change a database's read replication. See `DatabaseManager.set_replication`."""
+    async def set_read_replication(self, name: str, replication: str) -> DatabaseEntry:
+        """Change a database's read replication. See `DatabaseManager.set_read_replication`."""
         known = await self.lookup(name)
         with outcome_unknown_if_unreachable(known.name):
-            return await ray_calls.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).replicate(
+            return await ray_calls.actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).replicate(
                 known.name, replication, known.database_id
             )
 
@@ -105,7 +109,7 @@ class GatewayDatabases:
         """Delete a database. See `DatabaseManager.delete`."""
         known = await self.lookup(name)
         with outcome_unknown_if_unreachable(known.name):
-            await ray_calls.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).delete(
+            await ray_calls.actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).delete(
                 known.name, known.database_id
             )
 
@@ -113,4 +117,4 @@ class GatewayDatabases:
         """Recover a deleted database. See `DatabaseManager.undelete`."""
         seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
         with outcome_unknown_if_unreachable(new_name or name):
-            return await ray_calls.peers.registry(seconds).undelete(name, new_name)
+            return await ray_calls.actor_client.registry_proxy(seconds).undelete(name, new_name)

@@ -24,7 +24,7 @@ from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import Node, Settings
 from raylite.router.client import api
-from raylite.router.client.regions import check_region
+from raylite.router.client.regions import check_region_is_known
 from raylite.router.gateway.hosted import hosted
 from raylite.router.http.ports import AllowAllAuthorizer
 
@@ -43,7 +43,9 @@ class Gateway:
 
     def __init__(self, name: str, listen: GatewayOptions, settings: Settings) -> None:
         self.name, self.options, self.settings = name, listen, settings
-        log.start_logging(node_data_directory(settings.data_dir, settings.virtual) / "logs", name)
+        log.start_logging(
+            node_data_directory(settings.data_dir, settings.simulated_region_names) / "logs", name
+        )
         self._listen_attempted_event = asyncio.Event()
         self._listen_error = ""
         self._uvicorn_server: uvicorn.Server | None = None
@@ -97,12 +99,12 @@ class Gateway:
             others = {gateways.gateway_name(one, self.options.port) for one in staying}
             if not _is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
                 await gateways.start_gateway(Gateway, node, self.options, self.settings)
-                log.write_event(
-                    log.Event("state", f"replaced by {gateways.gateway_name(node, self.options.port)}")
+                log.write_log_event(
+                    log.LogEvent("state", f"replaced by {gateways.gateway_name(node, self.options.port)}")
                 )
         except Error as error:
-            log.write_event(
-                log.Event("problem", f"could not start a gateway on node {node[:8]}: {error.summary}")
+            log.write_log_event(
+                log.LogEvent("problem", f"could not start a gateway on node {node[:8]}: {error.summary}")
             )
         await draining
 
@@ -120,7 +122,7 @@ class Gateway:
     async def _listen_and_serve(self) -> None:
         while True:
             try:
-                with _listening_socket(self.options) as bound:
+                with _open_listening_socket(self.options) as bound:
                     self._listen_error = ""
                     await self._serve_on_socket(bound)
                 return
@@ -133,8 +135,8 @@ class Gateway:
     async def _serve_on_socket(self, bound: socket.socket) -> None:
         """Serve requests on the socket until the gateway is drained."""
         listen = self.options
-        anyone = AllowAllAuthorizer() if listen.insecure else None
-        data = node_data_directory(self.settings.data_dir, self.settings.virtual)
+        anyone = AllowAllAuthorizer() if listen.allows_unauthenticated else None
+        data = node_data_directory(self.settings.data_dir, self.settings.simulated_region_names)
         spool = data / "gateways" / str(listen.port)
         async with hosted(
             self.settings,
@@ -144,14 +146,14 @@ class Gateway:
             authorizer=anyone,
             is_stopping=lambda: self._is_draining,
         ) as application:
-            configuration = _uvicorn_config(application, listen)
+            configuration = _build_uvicorn_config(application, listen)
             configuration.load()
             self._uvicorn_server = uvicorn.Server(configuration)
             self._listen_attempted_event.set()
             await self._uvicorn_server.serve(sockets=[bound])
 
 
-def _uvicorn_config(application: ASGIApp, listen: GatewayOptions) -> uvicorn.Config:
+def _build_uvicorn_config(application: ASGIApp, listen: GatewayOptions) -> uvicorn.Config:
     return uvicorn.Config(
         application,
         lifespan="off",
@@ -163,7 +165,7 @@ def _uvicorn_config(application: ASGIApp, listen: GatewayOptions) -> uvicorn.Con
     )
 
 
-def _listening_socket(listen: GatewayOptions) -> socket.socket:
+def _open_listening_socket(listen: GatewayOptions) -> socket.socket:
     """Return a listening socket. Raises `OSError` if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
     return socket.create_server((listen.host, listen.port), family=family, backlog=_LISTEN_BACKLOG)
@@ -179,14 +181,14 @@ async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = 
             port.
         Unreachable: A gateway cannot listen.
     """
-    if listen.insecure and not _is_loopback(listen.host):
+    if listen.allows_unauthenticated and not _is_loopback(listen.host):
         raise NotAllowed(
             f"serving HTTP without tokens on the non-loopback address {listen.host}",
             "Use `--host 127.0.0.1`, or omit `--insecure`.",
         )
     settings = await asyncio.to_thread(api.settings)
     if listen.region:
-        await check_region(settings, listen.region)
+        await check_region_is_known(settings, listen.region)
     chosen = (
         await run_head_request(scheduling.storage_nodes)
         if every_node
@@ -218,7 +220,7 @@ async def _own_node_or_all_live_nodes(*, every_node: bool) -> Sequence[Node]:
 
 
 def _listen_options_for_node(node: Node, listen: GatewayOptions, settings: Settings) -> GatewayOptions:
-    own = settings.virtual[0] if settings.virtual else node.region
+    own = settings.simulated_region_names[0] if settings.simulated_region_names else node.region
     return msgspec.structs.replace(listen, region=listen.region or own)
 
 

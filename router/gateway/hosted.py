@@ -17,16 +17,16 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.rpc import make_actor_proxy
-from raylite.actors.service.metrics import Metric
+from raylite.actors.service.metrics import MetricSample
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.system import Settings
 from raylite.policies.tokens import Scope as TokenScope
 from raylite.policies.tokens import Token
 from raylite.router.client import api
-from raylite.router.client.regions import check_region
+from raylite.router.client.regions import check_region_is_known
 from raylite.router.client.runtime import Runtime, client_region
-from raylite.router.gateway.databases import GatewayDatabases
+from raylite.router.gateway.databases import GatewayDatabaseManager
 from raylite.router.http.application import application
 from raylite.router.http.gate import AdmissionMiddleware
 from raylite.router.http.ports import AllowAllAuthorizer, Authorizer, authorize
@@ -58,20 +58,22 @@ async def hosted(
         is_stopping: Ends event streams early once it returns true.
     """
     runtime = Runtime(settings)
-    databases = GatewayDatabases(runtime, region)
+    databases = GatewayDatabaseManager(runtime, region)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(runtime.close)
         if authorizer is None:
-            authorizer = tokens = TokenAuthorizer(_fetch_api_tokens, databases.database_id)
-            stack.push_async_callback(_cancel_and_wait, asyncio.create_task(tokens.refresh_forever()))
+            authorizer = tokens = TokenAuthorizer(_fetch_api_tokens, databases.look_up_database_id)
+            stack.push_async_callback(
+                _cancel_and_wait, asyncio.create_task(tokens.refresh_tokens_periodically())
+            )
         app = application(databases, authorizer, databases, spool, is_stopping)
         await stack.enter_async_context(app.router.lifespan_context(app))
         app.add_api_route("/health", _handle_health_check, include_in_schema=False)
 
         async def ready() -> Response:
             return JSONResponse(
-                {"ready": runtime.routing_watcher.is_receiving_route_changes},
-                200 if runtime.routing_watcher.is_receiving_route_changes else 503,
+                {"ready": runtime.routing_table_watcher.is_receiving_route_changes},
+                200 if runtime.routing_table_watcher.is_receiving_route_changes else 503,
             )
 
         async def metrics(request: Request) -> Response:
@@ -110,7 +112,7 @@ def own_application(
     async def lifespan(_: Starlette) -> AsyncGenerator[None]:
         settings = await asyncio.to_thread(api.settings)
         if region:
-            await check_region(settings, region)
+            await check_region_is_known(settings, region)
         where = region or client_region(settings)
         with TemporaryDirectory(prefix="raylite-http-") as spool:
             async with hosted(
@@ -127,12 +129,12 @@ def own_application(
 
 
 async def _fetch_api_tokens() -> list[Token]:
-    return await ray_calls.peers.registry().tokens()
+    return await ray_calls.actor_client.registry_proxy().tokens()
 
 
-async def _collect_metrics() -> list[Metric]:
+async def _collect_metrics() -> list[MetricSample]:
     """Collect the metrics of all actors that respond."""
-    overview = await ray_calls.peers.registry(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
+    overview = await ray_calls.actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
     requests = [
         make_actor_proxy(ActorService, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS).metrics()
         for one in overview.actors
@@ -141,7 +143,7 @@ async def _collect_metrics() -> list[Metric]:
     return [metric for one in answers if not isinstance(one, BaseException) for metric in one]
 
 
-def format_prometheus_metrics(metrics: Iterable[Metric]) -> str:
+def format_prometheus_metrics(metrics: Iterable[MetricSample]) -> str:
     """Format metrics in Prometheus's text exposition format."""
     lines: list[str] = []
     for name, number, tags in sorted(metrics, key=itemgetter(0)):

@@ -12,8 +12,8 @@ from raylite.actors.ports.listing import list_databases
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies.errors import DatabaseNotFound, ParameterError
 from raylite.policies.tokens import (
-    SECRET_BYTES,
     TOKEN_ID_BYTES,
+    TOKEN_SECRET_LENGTH_BYTES,
     Scope,
     Token,
     checked_token_name,  # fmt: skip
@@ -48,9 +48,9 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         )
     database_id = ""
     if database:
-        entry = await ray_calls.peers.registry().lookup(database)
+        entry = await ray_calls.actor_client.registry_proxy().lookup(database)
         database_id = entry.database_id
-    secret, now_us = secrets.token_hex(SECRET_BYTES), time.time_ns() // 1000
+    secret, now_us = secrets.token_hex(TOKEN_SECRET_LENGTH_BYTES), time.time_ns() // 1000
     expires_us = now_us + round(days * _MICROSECONDS_PER_DAY) if days else 0
     token = Token(
         secrets.token_hex(TOKEN_ID_BYTES),
@@ -62,13 +62,13 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         expires_us,
     )
     with outcome_unknown_if_unreachable(f"token {name!r}"):
-        await ray_calls.peers.registry().add_token(token)
+        await ray_calls.actor_client.registry_proxy().add_api_token(token)
     return token, format_token(token.token_id, secret)
 
 
-async def all_tokens() -> list[Token]:
+async def list_api_tokens() -> list[Token]:
     """Return all tokens, sorted by name."""
-    return await ray_calls.peers.registry().tokens()
+    return await ray_calls.actor_client.registry_proxy().tokens()
 
 
 async def revoke(name: str) -> None:
@@ -77,7 +77,7 @@ async def revoke(name: str) -> None:
     Each gateway rejects the token once it has refreshed its cached list of tokens.
     """
     with outcome_unknown_if_unreachable(f"token {name!r}"):
-        await ray_calls.peers.registry().revoke_token(name)
+        await ray_calls.actor_client.registry_proxy().revoke_api_token(name)
 
 
 async def token_database_names_by_id(tokens: Iterable[Token]) -> dict[str, str]:
@@ -91,6 +91,6 @@ async def token_database_names_by_id(tokens: Iterable[Token]) -> dict[str, str]:
     names: dict[str, str] = {}
     for database_id in ids:
         with suppress(DatabaseNotFound):
-            entry = await ray_calls.peers.registry().lookup(database_id)
+            entry = await ray_calls.actor_client.registry_proxy().lookup(database_id)
             names[entry.database_id] = entry.name
     return names

@@ -33,7 +33,7 @@ from raylite.router.http.reading import (
     run_in_thread_if_large,
 )
 from raylite.router.http.request_session import (
-    RequestSession,
+    HttpRequestDatabaseSession,
     d1_error_response_body,
     estimate_response_bytes,
     format_d1_results,
@@ -56,12 +56,12 @@ class D1BindingRequest(msgspec.Struct, frozen=True):
     """The parsed path and headers of a request from a Cloudflare Worker's D1 database binding.
 
     Attributes:
-        action: The last segment of the path.
+        url_path_action: The last segment of the path.
         results_format: The `resultsFormat` parameter of the URL.
         session_bookmark: The value of the session header, or None if the request has no session.
     """
 
-    action: str
+    url_path_action: str
     results_format: str
     session_bookmark: str | None
 
@@ -93,7 +93,7 @@ class D1BindingRoutes:
             body = await read_body(request)
             return await self._run_statements(request, call, target, body, may_write=may_write)
         except RejectedRequest as rejected:
-            return _json_response(d1_error_response_body(rejected.text), rejected.status)
+            return _json_response(d1_error_response_body(rejected.error_message), rejected.http_status)
 
     async def _authorize_and_find_database(self, request: Request) -> tuple[TargetDatabase, bool]:
         """Return the request's database, and whether the client may write to it."""
@@ -102,7 +102,7 @@ class D1BindingRoutes:
             leave, may_write = await authorize_query(self._authorizer, bearer_token(request), name)
             if leave is None:
                 raise RejectedRequest(401, _ACCESS_DENIED_MESSAGE)
-            return await self._database_finder.find(leave.database), may_write
+            return await self._database_finder.find_query_target(leave.database), may_write
         except (DatabaseNotFound, InvalidName) as error:
             raise RejectedRequest(404, str(error)) from error
         except Error as error:
@@ -117,13 +117,13 @@ class D1BindingRoutes:
         *,
         may_write: bool,
     ) -> Response:
-        if call.action == "dump":
+        if call.url_path_action == "dump":
             return _json_response(d1_error_response_body(_DUMP_UNSUPPORTED_MESSAGE), 501)
         try:
             groups, is_array = await run_in_thread_if_large(
                 partial(decode_query_request_body, body), len(body)
             )
-            request_session = RequestSession(target, call.session_bookmark, may_write=may_write)
+            request_session = HttpRequestDatabaseSession(target, call.session_bookmark, may_write=may_write)
         except InvalidQueryRequest as refused:
             return _json_response(d1_error_response_body(str(refused)))
         except Error as error:
@@ -135,7 +135,7 @@ class D1BindingRoutes:
                 d1_error_response_body(query_error_text(error)), token=request_session.bookmark
             )
         statements = [statement for group in groups for statement in group.statements]
-        self._query_stats.add(target.database_id, statements, asked.answer.results)
+        self._query_stats.record_executed_statements(target.database_id, statements, asked.answer.results)
         token = request_session.bookmark
 
         def answer() -> Response:

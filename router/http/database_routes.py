@@ -105,7 +105,7 @@ class DatabaseRoutes:
         found = await self._database_manager.list_page(
             glob_for_names_containing(name), (page - 1) * per_page, per_page
         )
-        shown = [_database_summary(one) for one in found.entries]
+        shown = [_format_database_summary(one) for one in found.entries]
         info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total_matches}
         return success_response(shown, result_info=info)
 
@@ -123,7 +123,9 @@ class DatabaseRoutes:
         hint = _region_from_location_hint(body.primary_location_hint)
         mode = body.read_replication.mode if body.read_replication else "auto"
         created = await self._database_manager.create(checked_new_database_name(body.name), hint, mode)
-        return success_response({**_database_summary(created), "created_in_region": created.region.upper()})
+        return success_response(
+            {**_format_database_summary(created), "created_in_region": created.region.upper()}
+        )
 
     async def get_database(
         self,
@@ -181,7 +183,7 @@ class DatabaseRoutes:
         """
         name = checked_new_database_name(body.new_name) if body and body.new_name else ""
         return success_response(
-            _database_summary(
+            _format_database_summary(
                 await self._database_manager.undelete(normalize_database_name_or_id(database), name)
             )
         )
@@ -190,12 +192,12 @@ class DatabaseRoutes:
         name = normalize_database_name_or_id(database)
         if mode:
             return success_response(
-                _database_summary(await self._database_manager.set_replication(name, mode))
+                _format_database_summary(await self._database_manager.set_read_replication(name, mode))
             )
-        return success_response(_database_summary(await self._database_manager.lookup(name)))
+        return success_response(_format_database_summary(await self._database_manager.lookup(name)))
 
     async def _fetch_database_details(self, entry: DatabaseEntry, fields: set[str]) -> dict[str, Any]:
-        found = _database_summary(entry)
+        found = _format_database_summary(entry)
         if not fields or fields & _DETAIL_FIELDS_NEEDING_SQL_QUERY:
             database = await self._database_manager.open(entry.database_id)
             counted = await database.prepare(_COUNT_TABLES_SQL).all()
@@ -204,12 +206,12 @@ class DatabaseRoutes:
         return {key: value for key, value in found.items() if key in fields} if fields else found
 
 
-def _database_summary(entry: DatabaseEntry) -> dict[str, Any]:
+def _format_database_summary(entry: DatabaseEntry) -> dict[str, Any]:
     return {
         "uuid": format_database_uuid(entry.database_id),
         "name": entry.name,
         "version": "production",
-        "created_at": format_time_us(entry.created_us),
+        "created_at": format_time_us(entry.created_at_unix_us),
         "running_in_region": entry.region.upper(),
         "read_replication": {"mode": "disabled" if entry.replication == "disabled" else "auto"},
     }

@@ -18,7 +18,9 @@ API_BASE_PATH: Final = "/client/v4"
 DATABASE_LIST_URL_PATH: Final = "/accounts/{account}/d1/database"
 DATABASE_URL_PATH: Final = DATABASE_LIST_URL_PATH + "/{database}"
 
-_BEARER_SCHEME: Final = HTTPBearer(auto_error=False, description="An API token from `raylite token create`.")
+_OPENAPI_BEARER_AUTH_SCHEME: Final = HTTPBearer(
+    auto_error=False, description="An API token from `raylite token create`."
+)
 _ERROR_DESCRIPTION_BY_HTTP_STATUS: Final = {
     400: "The request or its SQL is invalid. Nothing was applied.",
     401: "The request has no API token.",
@@ -92,6 +94,6 @@ class EndpointRegistry:
             description=description,
             openapi_extra=request_body,
             responses=responses,
-            dependencies=[] if signed else [Depends(_BEARER_SCHEME)],
+            dependencies=[] if signed else [Depends(_OPENAPI_BEARER_AUTH_SCHEME)],
             route_class_override=self._access_guard.make_guarded_route_class(rule),
         )

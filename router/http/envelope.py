@@ -99,7 +99,7 @@ def success_response(
 
 def error_response(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
     """Return the error response for one of `ERRORS_WITH_HTTP_RESPONSE`. Any other error is raised again."""
-    status, code, text = classify_error(error)
+    status, code, text = error_status_code_and_message(error)
     message = {"code": code, "message": replace_unicode_surrogates(text)}
     content: dict[str, object] = {"success": False, "result": None, "errors": [message], "messages": []}
     return _json_response(content, status, {**_HEADERS_BY_STATUS.get(status, {}), **(headers or {})})
@@ -123,14 +123,15 @@ ERRORS_WITH_HTTP_RESPONSE: Final = (
 """The exception types that are turned into an HTTP error response. Any other exception is raised again."""
 
 
-def classify_error(error: Exception) -> tuple[int, int, str]:
+def error_status_code_and_message(error: Exception) -> tuple[int, int, str]:
     """Return the HTTP status, the Cloudflare API code and the message for an error."""
     match error:
         case RejectedRequest():
             return (
-                error.status,
-                error.code or _API_ERROR_CODE_BY_HTTP_STATUS.get(error.status, CODE_INVALID_REQUEST),
-                error.text,
+                error.http_status,
+                error.api_error_code
+                or _API_ERROR_CODE_BY_HTTP_STATUS.get(error.http_status, CODE_INVALID_REQUEST),
+                error.error_message,
             )
         case InvalidQueryRequest():
             return 400, CODE_GENERIC_FAILURE, str(error)

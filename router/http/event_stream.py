@@ -17,14 +17,14 @@ from starlette.types import Receive, Scope, Send
 from raylite.policies import limits
 from raylite.router.http.envelope import (
     ERRORS_WITH_HTTP_RESPONSE,
-    classify_error,
     error_response,
+    error_status_code_and_message,
     replace_unicode_surrogates,
 )
 from raylite.router.http.reading import (
     RejectedRequest,
     cancel_on_disconnect,
-    client_identity,
+    client_key_for_limits,
     wait_for_disconnect,
 )
 
@@ -111,14 +111,18 @@ class EventStream(Response):
     ) -> None:
         self.status_code, self.background = 200, None
         self.init_headers(_RESPONSE_HEADERS)
-        self._open_streams, self._events, self._check_access = streams, events, check_access
+        self._open_event_streams, self._encoded_event_generator, self._check_access = (
+            streams,
+            events,
+            check_access,
+        )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the event stream, or an HTTP error response if producing the first event fails."""
         request = Request(scope, receive)
         try:
-            async with aclosing(self._events):
-                with self._open_streams.reserve_stream_slot(client_identity(scope)):
+            async with aclosing(self._encoded_event_generator):
+                with self._open_event_streams.reserve_stream_slot(client_key_for_limits(scope)):
                     first = await cancel_on_disconnect(request, self._next_event())
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
                     last = await self._send_events_until_error(request, send, first or _HEARTBEAT_COMMENT)
@@ -128,7 +132,7 @@ class EventStream(Response):
             await send({"type": "http.response.body", "body": last})
 
     async def _next_event(self) -> bytes:
-        return await anext(self._events)
+        return await anext(self._encoded_event_generator)
 
     async def _send_events_until_error(self, request: Request, send: Send, chunk: bytes) -> bytes:
         """Send `chunk`, and then further events and heartbeats, until an error occurs or the client disconnects.
@@ -153,7 +157,7 @@ class EventStream(Response):
                 if disconnect.done():
                     return b""
                 try:
-                    self._open_streams.raise_if_gateway_stopping()
+                    self._open_event_streams.raise_if_gateway_stopping()
                     if clock() - checked_at >= check_seconds:
                         await self._check_access()
                         checked_at = clock()
@@ -172,7 +176,7 @@ class EventStream(Response):
 
 
 def _encode_error_event(error: Exception) -> bytes:
-    status, code, text = classify_error(error)
+    status, code, text = error_status_code_and_message(error)
     return encode_server_sent_event(
         "error", {"status": status, "code": code, "message": replace_unicode_surrogates(text)}
     )

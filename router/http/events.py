@@ -17,7 +17,7 @@ from raylite.policies import limits
 from raylite.policies.features.watch import QUERY_RESULTS_DIGEST_BYTES
 from raylite.policies.query import Dialect
 from raylite.policies.tokens import Scope
-from raylite.router.execution.results import TimedResponse
+from raylite.router.execution.results import TimedQueryResponse
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.features.feed.filter import END_OF_FEED_KEYWORD, TableFilter
 from raylite.router.features.feed.reader import Change
@@ -95,7 +95,7 @@ class EventStreamRoutes:
     def __init__(
         self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats, streams: OpenEventStreams
     ) -> None:
-        self._database_finder, self._authorizer, self._query_stats, self._open_streams = (
+        self._database_finder, self._authorizer, self._query_stats, self._open_event_streams = (
             databases,
             authorizer,
             stats,
@@ -217,7 +217,9 @@ class EventStreamRoutes:
             if asked is None:
                 yield b""
                 continue
-            self._query_stats.add(poller.session.database_id, groups[0].statements, asked.answer.results)
+            self._query_stats.record_executed_statements(
+                poller.session.database_id, groups[0].statements, asked.answer.results
+            )
             encoded, asked = (
                 await run_in_thread_if_large(
                     partial(_encode_live_query_event, poller, asked, groups), estimate_response_bytes(asked)
@@ -236,7 +238,7 @@ class EventStreamRoutes:
         _, may_write = await authorize_query(
             self._authorizer, bearer_token(request), normalize_database_name_or_id(database)
         )
-        target = await self._database_finder.find(normalize_database_name_or_id(database))
+        target = await self._database_finder.find_query_target(normalize_database_name_or_id(database))
         return open_session(target, session, dialect, may_write=may_write), may_write
 
     def _build_stream_response(
@@ -250,11 +252,11 @@ class EventStreamRoutes:
             if leave is None or leave.database != database or (may_write and not still_may_write):
                 raise RejectedRequest(403, _TOKEN_NO_LONGER_VALID_MESSAGE)
 
-        return EventStream(self._open_streams, events, check_access)
+        return EventStream(self._open_event_streams, events, check_access)
 
 
 def _encode_live_query_event(
-    poller: LiveQueryPoller, asked: TimedResponse, groups: Sequence[StatementGroup]
+    poller: LiveQueryPoller, asked: TimedQueryResponse, groups: Sequence[StatementGroup]
 ) -> bytes:
     bookmark = poller.mark_result_consumed(asked)
     data = {**format_d1_results(asked, groups, "")[0], "bookmark": bookmark}

@@ -39,7 +39,7 @@ _SQL_MEDIA_TYPE: Final = "application/sql"
 _DOWNLOAD_URL_PATH: Final = "/d1-exports"
 
 
-class Export:
+class TrackedSqlExport:
     """One SQL export that an HTTP client started, with its background job and its file on the gateway.
 
     `is_downloaded` is true once the file has been sent to the client.
@@ -48,7 +48,12 @@ class Export:
     def __init__(
         self, entry: DatabaseEntry, path: Path, job: ImportExportJob[Exported], spool: ImportExportDirectory
     ) -> None:
-        self.database_entry, self.path, self.job, self._import_export_directory = entry, path, job, spool
+        self.database_catalogue_entry, self.path, self.job, self._import_export_directory = (
+            entry,
+            path,
+            job,
+            spool,
+        )
         self.is_downloaded = False
 
     @property
@@ -79,7 +84,9 @@ class ExportRoutes:
         self, management: DatabaseManager, guard: EndpointGuard, spool: ImportExportDirectory
     ) -> None:
         self._database_manager, self._access_guard, self._import_export_directory = management, guard, spool
-        self._exports: ExpiringTransferStore[Export] = ExpiringTransferStore("export", "Start a new export.")
+        self._exports: ExpiringTransferStore[TrackedSqlExport] = ExpiringTransferStore(
+            "export", "Start a new export."
+        )
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the export endpoints."""
@@ -117,8 +124,8 @@ class ExportRoutes:
             request, entry, body.dump_options or DumpOptions()
         )
         export = self._get_export_of_database(entry, key)
-        await export.job.wait()
-        self._exports.touch(key)
+        await export.job.wait_briefly_for_completion()
+        self._exports.restart_expiry_timer(key)
         return success_response(_format_export_status(export, key, external_base_url(request)))
 
     async def fetch_export(self, key: str) -> Response:
@@ -141,7 +148,7 @@ class ExportRoutes:
             export.path,
             headers={"cache-control": "no-store"},
             media_type=_SQL_MEDIA_TYPE,
-            filename=_download_file_name(export.database_entry),
+            filename=_download_file_name(export.database_catalogue_entry),
             background=BackgroundTask(mark_downloaded),
         )
 
@@ -164,7 +171,7 @@ class ExportRoutes:
                 )
 
         return self._exports.add(
-            lambda: Export(
+            lambda: TrackedSqlExport(
                 entry, path, self._import_export_directory.start_job(work), self._import_export_directory
             )
         )
@@ -172,22 +179,22 @@ class ExportRoutes:
     async def _allocate_export_path(self) -> Path:
         """Return a path for a new export file. If the disk quota is used up, first delete downloaded exports."""
         try:
-            return await self._import_export_directory.new_path()
+            return await self._import_export_directory.allocate_file_path()
         except Overloaded:
             while self._exports.evict_one():
                 pass
             await asyncio.sleep(0)  # a task's callbacks run at the loop's next turn
             await self._import_export_directory.wait_for_file_removals()
-            return await self._import_export_directory.new_path()
+            return await self._import_export_directory.allocate_file_path()
 
-    def _get_export_of_database(self, entry: DatabaseEntry, key: str) -> Export:
+    def _get_export_of_database(self, entry: DatabaseEntry, key: str) -> TrackedSqlExport:
         export = self._exports.get(key)
-        if export.database_entry.database_id != entry.database_id:
+        if export.database_catalogue_entry.database_id != entry.database_id:
             raise RejectedRequest(404, "the export belongs to another database.")
         return export
 
 
-def _format_export_status(export: Export, key: str, base: str) -> dict[str, object]:
+def _format_export_status(export: TrackedSqlExport, key: str, base: str) -> dict[str, object]:
     state: dict[str, object] = {
         "success": True,
         "type": "export",
@@ -198,7 +205,10 @@ def _format_export_status(export: Export, key: str, base: str) -> dict[str, obje
     }
     if export.job.status == "complete":
         url = f"{base.rstrip('/')}{API_BASE_PATH}{_DOWNLOAD_URL_PATH}/{key}"
-        state["result"] = {"filename": _download_file_name(export.database_entry), "signed_url": url}
+        state["result"] = {
+            "filename": _download_file_name(export.database_catalogue_entry),
+            "signed_url": url,
+        }
     return state
 
 

@@ -20,7 +20,7 @@ from raylite.policies.rate import RateLimiter
 from raylite.router.http.envelope import CODE_GENERIC_FAILURE, OUTCOME_UNKNOWN_HTTP_STATUS
 from raylite.router.http.event_source import is_event_source_request, send_retryable_errors_as_events
 from raylite.router.http.event_stream import EVENT_STREAM_MEDIA_TYPE
-from raylite.router.http.reading import client_identity
+from raylite.router.http.reading import client_key_for_limits
 
 _OVERLOADED_MESSAGE: Final = "D1 DB is overloaded. Too many requests queued. Nothing was run. Try again."
 _RESPONSE_CHUNK_BYTES: Final = 64 << 10
@@ -86,7 +86,7 @@ class AdmissionMiddleware:
             return
         if is_event_source_request(scope):
             send = send_retryable_errors_as_events(send)
-        caller = client_identity(scope)
+        caller = client_key_for_limits(scope)
         rejection = self._check_admission(scope, caller)
         if rejection is not None:
             await rejection(scope, receive, send)

@@ -47,8 +47,8 @@ class QueryStatsFilter(msgspec.Struct, frozen=True):
     """
 
     database: str
-    start_time: float
-    end_time: float
+    start_unix_seconds: float
+    end_unix_seconds: float
 
 
 class GraphqlRoutes:
@@ -86,7 +86,7 @@ class GraphqlRoutes:
     ) -> dict[str, list[dict[str, object]]]:
         if _STATEMENT_STATS_GRAPHQL_FIELD in query:
             found = self._query_stats.totals_by_sql(
-                stats_filter.database, stats_filter.start_time, stats_filter.end_time
+                stats_filter.database, stats_filter.start_unix_seconds, stats_filter.end_unix_seconds
             )
             return {
                 _STATEMENT_STATS_GRAPHQL_FIELD: _sort_and_limit(
@@ -95,7 +95,7 @@ class GraphqlRoutes:
             }
         if _HOURLY_STATS_GRAPHQL_FIELD in query:
             hours = self._query_stats.totals_by_hour(
-                stats_filter.database, stats_filter.start_time, stats_filter.end_time
+                stats_filter.database, stats_filter.start_unix_seconds, stats_filter.end_unix_seconds
             )
             return {
                 _HOURLY_STATS_GRAPHQL_FIELD: [
@@ -111,11 +111,13 @@ class GraphqlRoutes:
 def _parse_query_stats_filter(variables: Mapping[str, Any]) -> QueryStatsFilter:
     try:
         found = variables["filter"]["AND"][0]
-        start_time, end_time = (
+        start_unix_seconds, end_unix_seconds = (
             parse_time_us(str(found[f"datetimeHour_{end}"])) / 1_000_000 for end in ("geq", "leq")
         )
         return QueryStatsFilter(
-            normalize_database_name_or_id(str(found.get("databaseId", ""))), start_time, end_time
+            normalize_database_name_or_id(str(found.get("databaseId", ""))),
+            start_unix_seconds,
+            end_unix_seconds,
         )
     except (KeyError, IndexError, TypeError, AttributeError) as error:
         raise ParameterError(
@@ -149,8 +151,8 @@ def _format_statement_stats(database_id: str, text: str, totals: QueryTotals) ->
 
 def _format_hourly_query_stats(hour: int, totals: QueryTotals) -> dict[str, object]:
     sums = {
-        "readQueries": totals.execution_count - totals.write_count,
-        "writeQueries": totals.write_count,
+        "readQueries": totals.execution_count - totals.writing_execution_count,
+        "writeQueries": totals.writing_execution_count,
         "rowsRead": totals.rows_read,
         "rowsWritten": totals.rows_written,
     }

@@ -20,8 +20,8 @@ from raylite.policies.errors import Error, OutcomeUnknown
 from raylite.policies.tokens import Scope
 from raylite.router.http.envelope import (
     ERRORS_WITH_HTTP_RESPONSE,
-    classify_error,
     error_response,
+    error_status_code_and_message,
     replace_unicode_surrogates,
 )
 from raylite.router.http.ports import Authorizer, authorize
@@ -53,8 +53,8 @@ class AccessRule(msgspec.Struct, frozen=True):
     """The access that an endpoint requires, and how its requests are audited.
 
     Attributes:
-        scope: The required scope. None if the endpoint calls `EndpointGuard.authorize_request` itself, or needs no
-            permission.
+        required_token_scope: The required scope. None if the endpoint calls `EndpointGuard.authorize_request` itself,
+            or needs no permission.
         audit_action: The action's name in the audit log, or "" if the endpoint is not audited.
         audit_denials_only: Whether the guard audits only denied requests, because the endpoint audits the
             others.
@@ -64,7 +64,7 @@ class AccessRule(msgspec.Struct, frozen=True):
         alternative_scopes: Other scopes that also admit a request.
     """
 
-    scope: Scope | None
+    required_token_scope: Scope | None
     audit_action: str = ""
     audit_denials_only: bool = False
     max_body_bytes: int = limits.HTTP_BODY_BYTES
@@ -145,8 +145,8 @@ class EndpointGuard:
             )
         except ERRORS_WITH_HTTP_RESPONSE as error:
             outcome, is_denied = (
-                classify_error(error)[2],
-                classify_error(error)[0] in _ACCESS_DENIED_HTTP_STATUSES,
+                error_status_code_and_message(error)[2],
+                error_status_code_and_message(error)[0] in _ACCESS_DENIED_HTTP_STATUSES,
             )
             response = error_response(error)
         except Exception as error:
@@ -174,10 +174,13 @@ class EndpointGuard:
         The `database` path parameter is replaced with the name or id that the authorizer returned, because
         another database may take the requested name while the body arrives.
         """
-        if rule.scope is not None:
+        if rule.required_token_scope is not None:
             named = request.path_params.get("database", "")
             admitted = await self.authorize_request(
-                request, rule.scope, normalize_database_name_or_id(named), *rule.alternative_scopes
+                request,
+                rule.required_token_scope,
+                normalize_database_name_or_id(named),
+                *rule.alternative_scopes,
             )
             if named:
                 request.state.database, request.path_params["database"] = named, admitted

@@ -65,7 +65,7 @@ class CompletedImport(msgspec.Struct, frozen=True):
     duration_ms: float
 
 
-class Upload:
+class TrackedImportUpload:
     """The uploaded file and the state of one HTTP import, from its `init` request until it expires.
 
     Attributes:
@@ -76,7 +76,12 @@ class Upload:
     """
 
     def __init__(self, entry: DatabaseEntry, etag: str, path: Path, spool: ImportExportDirectory) -> None:
-        self.database_entry, self.etag, self.path, self._import_export_directory = entry, etag, path, spool
+        self.database_catalogue_entry, self.etag, self.path, self._import_export_directory = (
+            entry,
+            etag,
+            path,
+            spool,
+        )
         self.is_upload_in_progress = self.is_uploaded = False
         self.import_job: ImportExportJob[CompletedImport] | None = None
 
@@ -111,7 +116,7 @@ class ImportRoutes:
         self, management: DatabaseManager, guard: EndpointGuard, spool: ImportExportDirectory
     ) -> None:
         self._database_manager, self._access_guard, self._import_export_directory = management, guard, spool
-        self._uploads: ExpiringTransferStore[Upload] = ExpiringTransferStore(
+        self._uploads: ExpiringTransferStore[TrackedImportUpload] = ExpiringTransferStore(
             "import", _IMPORT_NOT_FOUND_ADVICE
         )
 
@@ -185,22 +190,24 @@ class ImportRoutes:
                     await threads.run_in_thread(lambda: upload.path.unlink(missing_ok=True))
             finally:
                 upload.is_upload_in_progress = False
-        self._uploads.touch(key)
+        self._uploads.restart_expiry_timer(key)
         return Response(headers={"etag": f'"{upload.etag}"'})
 
     async def _create_upload(self, entry: DatabaseEntry, body: Init, base: str) -> dict[str, str]:
-        path = await self._import_export_directory.new_path()
-        key = self._uploads.add(lambda: Upload(entry, body.etag.lower(), path, self._import_export_directory))
+        path = await self._import_export_directory.allocate_file_path()
+        key = self._uploads.add(
+            lambda: TrackedImportUpload(entry, body.etag.lower(), path, self._import_export_directory)
+        )
         return {"filename": key, "upload_url": f"{base.rstrip('/')}{API_BASE_PATH}{_UPLOAD_URL_PATH}/{key}"}
 
     def _find_upload_awaiting_import(self, entry: DatabaseEntry, etag: str) -> str | None:
         """Return the key of an uploaded file with this database and etag whose import has not started, or None."""
 
-        def is_waiting(one: Upload) -> bool:
-            same = (one.database_entry.database_id, one.etag) == (entry.database_id, etag.lower())
+        def is_waiting(one: TrackedImportUpload) -> bool:
+            same = (one.database_catalogue_entry.database_id, one.etag) == (entry.database_id, etag.lower())
             return same and one.is_uploaded and one.import_job is None
 
-        return self._uploads.find(is_waiting)
+        return self._uploads.find_first_matching_key(is_waiting)
 
     async def _start_import(self, entry: DatabaseEntry, key: str, etag: str, who: str) -> dict[str, object]:
         """Start the import and return its state. A repeated request does not start it again."""
@@ -229,10 +236,10 @@ class ImportRoutes:
         return await self._long_poll_import_status(upload, upload.import_job, body.current_bookmark)
 
     async def _long_poll_import_status(
-        self, upload: Upload, job: ImportExportJob[CompletedImport], key: str
+        self, upload: TrackedImportUpload, job: ImportExportJob[CompletedImport], key: str
     ) -> dict[str, object]:
-        await job.wait()
-        self._uploads.touch(key)
+        await job.wait_briefly_for_completion()
+        self._uploads.restart_expiry_timer(key)
         error_message = None if job.error is None else error_text(job.error)
         state: dict[str, object] = {
             "success": True,
@@ -247,14 +254,14 @@ class ImportRoutes:
             state["result"] = _format_import_result(job.task.result())
         return state
 
-    def _get_upload_of_database(self, entry: DatabaseEntry, key: str) -> Upload:
+    def _get_upload_of_database(self, entry: DatabaseEntry, key: str) -> TrackedImportUpload:
         found = self._uploads.get(key)
-        if found.database_entry.database_id != entry.database_id:
+        if found.database_catalogue_entry.database_id != entry.database_id:
             raise RejectedRequest(404, "the import belongs to another database.")
         return found
 
 
-async def _receive_upload(request: Request, upload: Upload) -> None:
+async def _receive_upload(request: Request, upload: TrackedImportUpload) -> None:
     """Write the request body to the upload's file. Raises `RejectedRequest` on a timeout or a wrong MD5."""
     digest = hashlib.md5(usedforsecurity=False)
 
@@ -288,12 +295,12 @@ async def _receive_upload(request: Request, upload: Upload) -> None:
 
 
 async def _import_uploaded_file(
-    database: AsyncDatabase, upload: Upload, who: str, watch: ProgressCallback
+    database: AsyncDatabase, upload: TrackedImportUpload, who: str, watch: ProgressCallback
 ) -> CompletedImport:
     """Have the primary apply the uploaded file, and then remove the file."""
     began = time.perf_counter()
     try:
-        with write_audit_record_on_exit(who, _AUDIT_LOG_ACTION_NAME, upload.database_entry.name):
+        with write_audit_record_on_exit(who, _AUDIT_LOG_ACTION_NAME, upload.database_catalogue_entry.name):
             found = await database.import_file(
                 upload.path, name=UNNAMED_IMPORT_FILE_DISPLAY_NAME, progress=watch
             )

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.query.router import Router
@@ -27,7 +27,7 @@ class TargetDatabase(msgspec.Struct, frozen=True):
 class DatabaseFinder(Protocol):
     """Finds the database that a query addresses."""
 
-    async def find(self, name: str) -> TargetDatabase:
+    async def find_query_target(self, name: str) -> TargetDatabase:
         """Return the router and id of the database with this name or id.
 
         Raises:
@@ -135,7 +135,7 @@ class DatabaseManager(Protocol):
         """
         ...
 
-    async def list_page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
+    async def list_page(self, pattern: str, offset: int, limit: int) -> PageOfDatabaseEntries:
         """Return one page of the databases whose names match a pattern, sorted by name.
 
         Raises `Unavailable` if the registry cannot serve the request now.
@@ -159,7 +159,7 @@ class DatabaseManager(Protocol):
         """
         ...
 
-    async def set_replication(self, name: str, replication: str) -> DatabaseEntry:
+    async def set_read_replication(self, name: str, replication: str) -> DatabaseEntry:
         """Change a database's read replication setting, and return its updated catalogue entry.
 
         Raises the errors of `lookup`, or `OutcomeUnknown` if the change may or may not have been applied.

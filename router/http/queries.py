@@ -34,7 +34,7 @@ from raylite.router.http.reading import (
 )
 from raylite.router.http.request_session import (
     ROWS_AND_COLUMNS_FORMAT,
-    RequestSession,
+    HttpRequestDatabaseSession,
     estimate_response_bytes,
     format_d1_results,
 )
@@ -102,12 +102,12 @@ class QueryRoutes:
         _, may_write = await authorize_query(
             self._authorizer, bearer_token(request), normalize_database_name_or_id(database)
         )
-        target = await self._database_finder.find(normalize_database_name_or_id(database))
+        target = await self._database_finder.find_query_target(normalize_database_name_or_id(database))
         sent = body.batch if isinstance(body, Batch) else [body]
         groups = await run_in_thread_if_large(
             partial(_split_into_single_statements, sent), sum(len(one.sql) for one in sent)
         )
-        request_session = RequestSession(target, session, may_write=may_write)
+        request_session = HttpRequestDatabaseSession(target, session, may_write=may_write)
         try:
             asked = await cancel_on_disconnect(request, request_session.run(groups))
         except NotAllowed as error:
@@ -117,7 +117,7 @@ class QueryRoutes:
         except Error as error:
             return error_response(error, _bookmark_headers(request_session))
         statements = [one.statements[0] for one in groups]
-        self._query_stats.add(target.database_id, statements, asked.answer.results)
+        self._query_stats.record_executed_statements(target.database_id, statements, asked.answer.results)
         headers = _bookmark_headers(request_session)
         return await run_in_thread_if_large(
             lambda: success_response(format_d1_results(asked, groups, results_format), headers),
@@ -134,5 +134,5 @@ def _split_into_single_statements(sent: Sequence[Sql]) -> list[StatementGroup]:
     return [StatementGroup((statement,)) for group in groups for statement in group.statements]
 
 
-def _bookmark_headers(request_session: RequestSession) -> dict[str, str]:
+def _bookmark_headers(request_session: HttpRequestDatabaseSession) -> dict[str, str]:
     return {BOOKMARK_HEADER: request_session.bookmark} if request_session.bookmark else {}

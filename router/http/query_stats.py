@@ -16,14 +16,17 @@ import msgspec
 from raylite.policies import limits
 from raylite.policies.query import Rows, Statement
 
-HOUR_SECONDS: Final = 3600
+SECONDS_PER_HOUR: Final = 3600
 
 
 class QueryTotals(msgspec.Struct, frozen=True):
-    """Statistics summed over the executions of a statement. `write_count` counts those that changed the database."""
+    """Statistics summed over the executions of a statement.
+
+    `writing_execution_count` counts those that changed the database.
+    """
 
     execution_count: int = 0
-    write_count: int = 0
+    writing_execution_count: int = 0
     duration_ms: float = 0.0
     rows_read: int = 0
     rows_written: int = 0
@@ -45,12 +48,14 @@ class QueryStats:
     """
 
     def __init__(self, now: Callable[[], float] = time.time) -> None:
-        self._unix_clock = now
+        self._get_unix_time_seconds = now
         self._totals_by_database_hour_sql: OrderedDict[QueryStatsKey, QueryTotals] = OrderedDict()
 
-    def add(self, database_id: str, statements: Iterable[Statement], results: Sequence[Rows]) -> None:
+    def record_executed_statements(
+        self, database_id: str, statements: Iterable[Statement], results: Sequence[Rows]
+    ) -> None:
         """Add the durations and row counts of statements that have just run to the current hour's totals."""
-        hour = int(self._unix_clock()) // HOUR_SECONDS * HOUR_SECONDS
+        hour = int(self._get_unix_time_seconds()) // SECONDS_PER_HOUR * SECONDS_PER_HOUR
         for statement, rows in zip(statements, results, strict=True):
             key = (database_id, hour, statement.sql[: limits.MAX_CACHED_SQL_CHARACTERS])
             self._totals_by_database_hour_sql[key] = self._totals_by_database_hour_sql.pop(
@@ -85,7 +90,7 @@ class QueryStats:
         self, database_id: str, start_time: float, end_time: float
     ) -> Iterable[tuple[QueryStatsKey, QueryTotals]]:
         for key, one in self._totals_by_database_hour_sql.items():
-            if database_id in ("", key[0]) and start_time - HOUR_SECONDS < key[1] <= end_time:
+            if database_id in ("", key[0]) and start_time - SECONDS_PER_HOUR < key[1] <= end_time:
                 yield key, one
 
 

@@ -26,12 +26,12 @@ _RUN_IN_THREAD_THRESHOLD_BYTES: Final = 256 << 10
 class RejectedRequest(Exception):
     """An error that ends a request with an HTTP status before it reaches a database.
 
-    `code` is the error code of Cloudflare's API. With 0, the code follows from the status.
+    `api_error_code` is the error code of Cloudflare's API. With 0, the code follows from the status.
     """
 
-    def __init__(self, status: int, text: str, code: int = 0) -> None:
-        super().__init__(status, text, code)
-        self.status, self.text, self.code = status, text, code
+    def __init__(self, http_status: int, error_message: str, api_error_code: int = 0) -> None:
+        super().__init__(http_status, error_message, api_error_code)
+        self.http_status, self.error_message, self.api_error_code = http_status, error_message, api_error_code
 
 
 def bearer_token(request: Request) -> str:
@@ -40,7 +40,7 @@ def bearer_token(request: Request) -> str:
     return token.strip() if kind.lower() == "bearer" else ""
 
 
-def client_identity(scope: Scope) -> str:
+def client_key_for_limits(scope: Scope) -> str:
     """Return what identifies a client for the gateway's limits: its Authorization header, or else its address."""
     client = scope.get("client")
     kind, _, token = Headers(scope=scope).get("authorization", "").partition(" ")

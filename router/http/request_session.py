@@ -15,13 +15,13 @@ from raylite.policies.session import (
     SessionState,
     initial_session_state,
 )
-from raylite.router.execution.results import TimedResponse
+from raylite.router.execution.results import TimedQueryResponse
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.http.ports import TargetDatabase
 from raylite.router.http.requests import StatementGroup
 
 
-class RequestSession:
+class HttpRequestDatabaseSession:
     """The database session in which the statements of one HTTP request run.
 
     Args:
@@ -36,9 +36,9 @@ class RequestSession:
 
     def __init__(self, target: TargetDatabase, constraint: str | None, *, may_write: bool = True) -> None:
         self._has_session_header = constraint is not None
-        self._query_runner = open_session(target, constraint, Dialect.D1, may_write=may_write)
+        self._session_query_executor = open_session(target, constraint, Dialect.D1, may_write=may_write)
 
-    async def run(self, groups: Sequence[StatementGroup]) -> TimedResponse:
+    async def run(self, groups: Sequence[StatementGroup]) -> TimedQueryResponse:
         """Run the request's statements atomically, and return the response. If one fails, raise its error.
 
         A single statement runs without an explicit transaction, unless it may have SQLite's OR FAIL clause,
@@ -48,7 +48,7 @@ class RequestSession:
         mode = (
             Mode.RUN if len(statements) == 1 and not _may_have_or_fail_clause(statements[0]) else Mode.BATCH
         )
-        return await self._query_runner.run_query(mode, statements, None)
+        return await self._session_query_executor.run_query(mode, statements, None)
 
     @property
     def bookmark(self) -> str:
@@ -59,7 +59,9 @@ class RequestSession:
         """
         if not self._has_session_header:
             return ""
-        return FIRST_PRIMARY if self._query_runner.doubts else self._query_runner.state.text
+        return (
+            FIRST_PRIMARY if self._session_query_executor.doubts else self._session_query_executor.state.text
+        )
 
 
 def open_session(
@@ -67,7 +69,7 @@ def open_session(
 ) -> SessionAsker:
     """Open the database session in which one HTTP request's queries run, starting from the client's bookmark.
 
-    See `RequestSession` for the arguments and errors.
+    See `HttpRequestDatabaseSession` for the arguments and errors.
     """
     seconds = min(limits.D1_REQUEST_SECONDS, target.router.config.max_query_seconds)
     state = _initial_session_state(constraint)
@@ -96,7 +98,7 @@ _BLOB_TO_JSON_CHUNK_BYTES: Final = 64 << 10
 _SKIP_VALUE_SIZING_ABOVE_BYTES: Final = 80_000
 
 
-def estimate_response_bytes(asked: TimedResponse) -> int:
+def estimate_response_bytes(asked: TimedQueryResponse) -> int:
     """Estimate the size of a query's JSON response.
 
     If the column names of all rows already exceed `_SKIP_VALUE_SIZING_ABOVE_BYTES`, the lengths of the
@@ -112,7 +114,7 @@ def estimate_response_bytes(asked: TimedResponse) -> int:
 
 
 def format_d1_results(
-    asked: TimedResponse, groups: Sequence[StatementGroup], results_format: str
+    asked: TimedQueryResponse, groups: Sequence[StatementGroup], results_format: str
 ) -> list[dict[str, object]]:
     """Format a query's results as Cloudflare D1's JSON, with one result for each SQL string of the request.
 

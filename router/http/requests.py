@@ -15,7 +15,7 @@ import msgspec
 from raylite.actors.sqlite.authorizer import is_vacuum
 from raylite.policies import limits
 from raylite.policies.query import Statement, Value
-from raylite.policies.sql.splitting import statements
+from raylite.policies.sql.splitting import split_sql_statements
 from raylite.policies.sql.tokens import strip_trailing_comments
 from raylite.router.http.error_text import (
     NO_STATEMENT_MESSAGE,
@@ -83,7 +83,7 @@ def decode_query_request_body(body: bytes) -> tuple[list[StatementGroup], bool]:
     return split_into_statement_groups(sent_json), True
 
 
-_gc_lock: Final = threading.Lock()
+_gc_pause_lock: Final = threading.Lock()
 _gc_was_enabled_stack: Final[list[bool]] = []
 
 
@@ -94,13 +94,13 @@ def pause_gc() -> Generator[None]:
     Decoding can create millions of small objects, and the collector would scan the heap after every few
     thousand.
     """
-    with _gc_lock:
+    with _gc_pause_lock:
         _gc_was_enabled_stack.append(gc.isenabled())
         gc.disable()
     try:
         yield
     finally:
-        with _gc_lock:
+        with _gc_pause_lock:
             was_enabled = _gc_was_enabled_stack.pop()
             if was_enabled and not _gc_was_enabled_stack:
                 gc.enable()
@@ -134,7 +134,7 @@ def _split_into_statements(entry: SqlWithParams, max_statements: int) -> Stateme
         raise InvalidQueryRequest(STATEMENT_TOO_LONG_MESSAGE)
     if len(entry.params or ()) > limits.PARAMETERS:
         raise InvalidQueryRequest(WRONG_PARAMETER_COUNT_MESSAGE)
-    split = list(islice(statements(sql), max_statements + 1))
+    split = list(islice(split_sql_statements(sql), max_statements + 1))
     if len(split) > max_statements:
         raise InvalidQueryRequest(_TOO_MANY_STATEMENTS_MESSAGE)
     first, *rest = map(strip_trailing_comments, split or [""])

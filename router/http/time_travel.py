@@ -57,7 +57,7 @@ class TimeTravelRoutes:
         """
         opened = await self._database_manager.open(normalize_database_name_or_id(database))
         if not timestamp:
-            return success_response({"bookmark": await _current_bookmark(opened)})
+            return success_response({"bookmark": await _fetch_current_bookmark(opened)})
         parse_time_us(timestamp)
         return success_response({"bookmark": (await opened.at(timestamp)).bookmark})
 
@@ -95,7 +95,7 @@ def _checked_bookmark_or_timestamp(bookmark: str, timestamp: str) -> str:
     return bookmark or timestamp
 
 
-async def _current_bookmark(database: AsyncDatabase) -> str:
+async def _fetch_current_bookmark(database: AsyncDatabase) -> str:
     session = database.with_session(FIRST_PRIMARY)
     try:
         await session.prepare("SELECT 1").run()

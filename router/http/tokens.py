@@ -36,10 +36,10 @@ class TokenAuthorizer:
         self._cached_tokens_by_id: dict[str, Token] = {}
         self._has_fetched_tokens = False
         self._last_token_fetch_started_at = float("-inf")
-        self._fetch_lock = asyncio.Lock()
+        self._token_fetch_lock = asyncio.Lock()
         self._refresh_waiters_by_token_id: Counter[str] = Counter()
 
-    async def refresh_forever(self) -> None:
+    async def refresh_tokens_periodically(self) -> None:
         """Refresh the cached tokens periodically until cancelled."""
         while True:
             with contextlib.suppress(Error):
@@ -103,7 +103,7 @@ class TokenAuthorizer:
         called_at = time.monotonic()
         self._refresh_waiters_by_token_id[token_id] += 1
         try:
-            async with self._fetch_lock:
+            async with self._token_fetch_lock:
                 if self._last_token_fetch_started_at > called_at:
                     if not self._has_fetched_tokens:
                         raise Unreachable("the registry", "the gateway could not load the list of API tokens")

@@ -47,7 +47,7 @@ class ImportExportDirectory:
         self._job_tasks: set[asyncio.Task[object]] = set()
         self._file_removal_tasks: set[asyncio.Task[None]] = set()
 
-    async def new_path(self) -> Path:
+    async def allocate_file_path(self) -> Path:
         """Return an unused path in this directory for a new import or export file.
 
         Raises `Overloaded` if the directory exceeds its quota, or `StorageFull` if the disk is full.
@@ -81,7 +81,7 @@ class ImportExportDirectory:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.wait_for_file_removals()
-        async with self._folder_lock:  # `new_path` may be creating the folder.
+        async with self._folder_lock:  # `allocate_file_path` may be creating the folder.
             if self._is_folder_created:
                 self._is_folder_created = False
                 await threads.run_in_thread(lambda: shutil.rmtree(self._folder, ignore_errors=True))
@@ -124,7 +124,7 @@ class ImportExportJob(Generic[JobResultT]):
         self.task = asyncio.get_running_loop().create_task(work(self._record_progress))
         self.task.add_done_callback(_log_unexpected_job_error)
 
-    async def wait(self) -> None:
+    async def wait_briefly_for_completion(self) -> None:
         """Wait until the job ends, but for at most a second."""
         await asyncio.wait((self.task,), timeout=limits.TRANSFER_LONG_POLL_SECONDS)
 
@@ -180,7 +180,7 @@ def _log_unexpected_job_error(task: asyncio.Task[JobResultT]) -> None:
 RANDOM_TRANSFER_ID_BYTES = 24
 
 
-class Transfer(Protocol):
+class TrackedImportOrExport(Protocol):
     """The interface of an HTTP import or export that the gateway keeps between requests, until it expires."""
 
     @property
@@ -203,10 +203,10 @@ class Transfer(Protocol):
         ...
 
 
-TransferT = TypeVar("TransferT", bound=Transfer)
+ImportOrExportT = TypeVar("ImportOrExportT", bound=TrackedImportOrExport)
 
 
-class ExpiringTransferStore(Generic[TransferT]):
+class ExpiringTransferStore(Generic[ImportOrExportT]):
     """Holds a gateway's imports or exports under random keys, and discards those that stay unused.
 
     An instance belongs to one event loop.
@@ -217,42 +217,43 @@ class ExpiringTransferStore(Generic[TransferT]):
     """
 
     def __init__(self, kind: str, missing_advice: str) -> None:
-        self._transfer_kind, self._transfer_not_found_advice = kind, missing_advice
-        self._transfers: OrderedDict[str, TransferT] = OrderedDict()
+        self._import_or_export_label, self._transfer_not_found_advice = kind, missing_advice
+        self._transfers: OrderedDict[str, ImportOrExportT] = OrderedDict()
         self._expiry_timers: dict[str, asyncio.TimerHandle] = {}
 
-    def add(self, make: Callable[[], TransferT]) -> str:
+    def add(self, make: Callable[[], ImportOrExportT]) -> str:
         """Create an import or export by calling `make`, and return the random key under which it is stored.
 
         Raises `Overloaded`, without calling `make`, if the store is full and no entry can be evicted.
         """
         if len(self._transfers) >= limits.HTTP_TRANSFERS and not self.evict_one():
             raise Overloaded(
-                f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} unfinished {self._transfer_kind}s",
+                f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} "
+                f"unfinished {self._import_or_export_label}s",
                 limits.HTTP_TRANSFERS,
             )
         key = secrets.token_hex(RANDOM_TRANSFER_ID_BYTES)
         self._transfers[key] = make()
-        self.touch(key)
+        self.restart_expiry_timer(key)
         return key
 
-    def get(self, key: str) -> TransferT:
+    def get(self, key: str) -> ImportOrExportT:
         """Return a transfer and restart its expiry timer. Raises `RejectedRequest` for an unknown key."""
         if key not in self._transfers:
             raise RejectedRequest(
                 404,
-                f"unknown {self._transfer_kind}: it has expired, it was started "
+                f"unknown {self._import_or_export_label}: it has expired, it was started "
                 "on another gateway, or this gateway has "
                 f"restarted. {self._transfer_not_found_advice}",
             )
-        self.touch(key)
+        self.restart_expiry_timer(key)
         return self._transfers[key]
 
-    def find(self, predicate: Callable[[TransferT], bool]) -> str | None:
+    def find_first_matching_key(self, predicate: Callable[[ImportOrExportT], bool]) -> str | None:
         """Return the key of the first transfer that matches a predicate, or None."""
         return next((key for key, one in self._transfers.items() if predicate(one)), None)
 
-    def touch(self, key: str) -> None:
+    def restart_expiry_timer(self, key: str) -> None:
         """Restart a transfer's expiry timer, unless the transfer has already been dropped."""
         if key not in self._transfers:
             return
@@ -266,7 +267,7 @@ class ExpiringTransferStore(Generic[TransferT]):
 
     def evict_one(self) -> bool:
         """Drop the least recently used evictable transfer. Return False if there is none."""
-        key = self.find(lambda one: one.is_evictable)
+        key = self.find_first_matching_key(lambda one: one.is_evictable)
         if key is not None:
             self._discard_transfer(key)
         return key is not None
@@ -282,7 +283,7 @@ class ExpiringTransferStore(Generic[TransferT]):
 
     def _expire_unless_busy(self, key: str) -> None:
         if self._transfers[key].is_busy:
-            self.touch(key)
+            self.restart_expiry_timer(key)
             return
         self._discard_transfer(key)
 

@@ -8,7 +8,13 @@ from itertools import count
 from typing import Final
 
 from raylite.policies import limits
-from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor, RenewCursor
+from raylite.policies.cursor import (
+    CloseCursorRequest,
+    CursorBatch,
+    CursorKeepaliveRequest,
+    CursorRequest,
+    FetchCursorBatchRequest,
+)
 from raylite.policies.errors import CursorLost, Error, LimitExceeded, OutcomeUnknown, Unavailable
 from raylite.policies.query import error_from_failure
 from raylite.router.query.request import CLIENT_SHUTDOWN_MESSAGE
@@ -39,14 +45,14 @@ class CursorBatchFetcher:
         self._transport, self._route_directory = router.transport_and_route_directory()
         self.was_read_since_lease_renewal = False
         self._prefetched_batch: CursorBatch | None = None
-        self._error: Error | None = None
+        self._terminal_error: Error | None = None
         self._batch_arrived_event, self._batch_taken_event = asyncio.Event(), asyncio.Event()
         self._fetch_task: asyncio.Task[None] | None = None
         self._close_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Begin to fetch in the background, unless the cursor is already closed."""
-        if self._error is None:
+        if self._terminal_error is None:
             self._fetch_task = _keep_task_referenced(
                 asyncio.get_running_loop().create_task(self._run_fetch_loop())
             )
@@ -59,7 +65,7 @@ class CursorBatchFetcher:
             LimitExceeded: The batch did not arrive within `seconds`.
             Error: The statement failed.
         """
-        if self._prefetched_batch is None and self._error is None:
+        if self._prefetched_batch is None and self._terminal_error is None:
             try:
                 async with asyncio.timeout(seconds):
                     await self._batch_arrived_event.wait()
@@ -69,7 +75,7 @@ class CursorBatchFetcher:
                 raise LimitExceeded(what, seconds, seconds, "seconds or more", advice) from None
         batch, self._prefetched_batch = self._prefetched_batch, None
         if batch is None:
-            raise self._error or CursorLost(self._database_name, "the cursor was closed")
+            raise self._terminal_error or CursorLost(self._database_name, "the cursor was closed")
         self._batch_arrived_event.clear()
         self._batch_taken_event.set()
         return batch
@@ -86,7 +92,7 @@ class CursorBatchFetcher:
         return self._start_close_task()
 
     def _set_error_and_wake_reader(self, error: Error) -> None:
-        self._error = self._error or error
+        self._terminal_error = self._terminal_error or error
         self._batch_arrived_event.set()
 
     def _start_close_task(self) -> asyncio.Task[None]:
@@ -103,7 +109,7 @@ class CursorBatchFetcher:
     async def _send_close_cursor_request(self) -> None:
         with contextlib.suppress(Error):  # the cursor then expires
             await self._send_cursor_request(
-                CloseCursor(self._cursor_id), limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
+                CloseCursorRequest(self._cursor_id), limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
             )
 
     async def _run_fetch_loop(self) -> None:
@@ -128,7 +134,7 @@ class CursorBatchFetcher:
         A broken connection loses no rows, so retry for `CURSOR_RECONNECT_TIMEOUT_SECONDS`, and only then
         raise `CursorLost`.
         """
-        loop, request = asyncio.get_running_loop(), FetchCursor(self._cursor_id, number)
+        loop, request = asyncio.get_running_loop(), FetchCursorBatchRequest(self._cursor_id, number)
         give_up_at = None
         while True:
             try:
@@ -162,7 +168,9 @@ class CursorBatchFetcher:
                 reason = f"the program read no row from it for {limits.CURSOR_IDLE_SECONDS:g} s"
                 raise CursorLost(self._database_name, reason)
             with contextlib.suppress(Error):  # the next fetch reports a lost cursor
-                await self._send_cursor_request(RenewCursor(self._cursor_id), limits.CONNECT_TIMEOUT_SECONDS)
+                await self._send_cursor_request(
+                    CursorKeepaliveRequest(self._cursor_id), limits.CONNECT_TIMEOUT_SECONDS
+                )
 
 
 def _keep_task_referenced(task: asyncio.Task[None]) -> asyncio.Task[None]:

@@ -14,7 +14,7 @@ from raylite.policies.query import Answer, Failure, Query, Rows
 from raylite.policies.routing import Candidate, RoutingPolicy
 
 
-class Route(msgspec.Struct, frozen=True):
+class DatabaseRoute(msgspec.Struct, frozen=True):
     """The actors that serve one database, ranked for clients in one region.
 
     Attributes:
@@ -33,9 +33,9 @@ class Route(msgspec.Struct, frozen=True):
     on_demand_replica_region: str = ""
 
     @classmethod
-    def from_candidates(
+    def from_candidate_actors(
         cls, database_id: str, primary: str, copies: Sequence[Candidate], policy: RoutingPolicy, region: str
-    ) -> Route:
+    ) -> DatabaseRoute:
         """Build a route from `copies`, a database's primary and replicas, as `policy` ranks them for `region`.
 
         Ignore any actor that the policy returns but `copies` lacks. If the policy omits the primary, append it.
@@ -45,7 +45,7 @@ class Route(msgspec.Struct, frozen=True):
         return cls(database_id, primary, nearest if primary in nearest else [*nearest, primary])
 
 
-class Reply(msgspec.Struct, frozen=True):
+class QueryReply(msgspec.Struct, frozen=True):
     """The response to a query.
 
     Attributes:
@@ -85,7 +85,7 @@ class Transport(Protocol):
         """
         ...
 
-    def cancel(self, actors: Sequence[str], number: int) -> None:
+    def cancel_query(self, actors: Sequence[str], number: int) -> None:
         """Ask these primary and replica actors to cancel the query whose id is `number`. Do not wait for them."""
         ...
 
@@ -108,7 +108,7 @@ class InProcessReadResult(Protocol):
         ...
 
 
-class ReplicaFile(Protocol):
+class LocalReplicaFile(Protocol):
     """The database file of a replica on this node, which the client reads in its own process."""
 
     def read(self, query: Query, seen: Bookmark | None) -> tuple[InProcessReadResult, Bookmark] | None:
@@ -123,19 +123,19 @@ class ReplicaFile(Protocol):
 class RouteDirectory(Protocol):
     """Maps a database's name to its route, which lists the primary and replica actors that serve it."""
 
-    def cached_route(self, name: str) -> Route | None:
+    def cached_route(self, name: str) -> DatabaseRoute | None:
         """Return the cached route, if any. The same object is returned until the route changes."""
         ...
 
-    async def get_route(self, name: str) -> Route:
+    async def get_route(self, name: str) -> DatabaseRoute:
         """Return the cached route, or look it up. Raise `DatabaseNotFound` or `Unreachable` if there is none."""
         ...
 
-    def replica_file(self, route: Route) -> ReplicaFile | None:
+    def local_replica_file(self, route: DatabaseRoute) -> LocalReplicaFile | None:
         """Return the nearest replica's file if this process can read it directly. Any thread may call this method."""
         ...
 
-    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         """Wait before retrying a database that did not respond on the route `failed`.
 
         Return after `seconds`, or as soon as the database has been woken or has a new route. Never raise.
@@ -146,7 +146,7 @@ class RouteDirectory(Protocol):
         """Record that a database has responded to a query after earlier attempts failed."""
         ...
 
-    def request_on_demand_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: DatabaseRoute) -> None:
         """Ask the registry to start a read replica of the database in `route.on_demand_replica_region`.
 
         This does not wait for the replica. Any thread may call this method.

@@ -28,7 +28,7 @@ from raylite.policies.errors import (
     Unavailable,
 )
 from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Query, error_from_failure
-from raylite.router.query.ports import Reply, Route
+from raylite.router.query.ports import DatabaseRoute, QueryReply
 from raylite.router.query.request import (
     CLIENT_SHUTDOWN_MESSAGE,
     RETRY_BACKOFF,
@@ -37,17 +37,17 @@ from raylite.router.query.request import (
     QueryResponseFuture,
     query_id_counter,
 )
-from raylite.router.query.write import WritePermit, WriteRequest
+from raylite.router.query.write import RevocableWritePermit, WriteRequest
 
 
 def try_read_on_calling_thread(
     query: Query, destination: DatabaseRoutingState, region: str, seen: Bookmark | None, *, may_block: bool
-) -> Reply | None:
+) -> QueryReply | None:
     """Try to run a read on the calling thread, bypassing the event loop, if its SQL was fast when it last ran.
 
     Return None if the event loop must send the query. See `Router.try_read_on_calling_thread`.
     """
-    route = destination.route_directory.cached_route(destination.name)
+    route = destination.route_directory.cached_route(destination.database_name)
     if (
         route is None
         or route.database_id != query.database
@@ -58,15 +58,15 @@ def try_read_on_calling_thread(
     if not query.expect_read:
         query = msgspec.structs.replace(query, expect_read=True)
     if tracing.OPENTELEMETRY_SDK_MODULE in sys.modules:
-        query, span = tracing.start_client_span(query, destination.name)
-    replica_file = None if query.primary else destination.route_directory.replica_file(route)
-    if replica_file is not None and (found := replica_file.read(query, seen)) is not None:
+        query, span = tracing.start_client_span(query, destination.database_name)
+    local_replica_file = None if query.primary else destination.route_directory.local_replica_file(route)
+    if local_replica_file is not None and (found := local_replica_file.read(query, seen)) is not None:
         execution, bookmark = found
         answer = Answer(execution.results, str(bookmark), route.actors_nearest_first[0], region, False, False)
     attempts = int(answer is None)
     if answer is None and may_block:
         if route.on_demand_replica_region and not query.primary:
-            destination.route_directory.request_on_demand_replica(destination.name, route)
+            destination.route_directory.request_on_demand_replica(destination.database_name, route)
         actor = route.primary if query.primary else route.actors_nearest_first[0]
         # The server gets the short timeout too, so that it stops the read when this thread gives up.
         seconds = min(query.seconds, limits.BLOCKING_SOCKET_READ_TIMEOUT_SECONDS)
@@ -81,7 +81,7 @@ def try_read_on_calling_thread(
     took_ms = 1000 * (boottime() - began)
     if took_ms >= limits.FAST_READ_THRESHOLD_MS:  # a faster response cannot change the hint
         destination.fast_statement_cache.record_durations(query.statements, answer.results)
-    return Reply(answer, attempts, took_ms)
+    return QueryReply(answer, attempts, took_ms)
 
 
 class ReadRequest(QueryRequest):
@@ -97,13 +97,13 @@ class ReadRequest(QueryRequest):
         self,
         query: Query,
         destination: DatabaseRoutingState,
-        permit: WritePermit | None = None,
+        permit: RevocableWritePermit | None = None,
         *,
         expect_read: bool = True,
     ) -> None:
         number = query.number or next(query_id_counter)
         super().__init__(msgspec.structs.replace(query, number=number, expect_read=expect_read), destination)
-        self._write_permit = permit
+        self._resend_as_write_permit = permit
         self._attempts_in_flight: dict[QueryResponseFuture, str] = {}
 
     @property
@@ -120,7 +120,7 @@ class ReadRequest(QueryRequest):
         if self._request_resent_to_writer is not None:
             self._request_resent_to_writer.cancel()
         elif (
-            self._query.watch is None or not self._query.watch.after
+            self._query.watch is None or not self._query.watch.last_seen_bookmark
         ):  # a waiting poll has nothing to interrupt
             super().cancel()
 
@@ -132,23 +132,25 @@ class ReadRequest(QueryRequest):
             else self._request_resent_to_writer.cancel_and_stop_retries()
         )
 
-    def _choose_first_actor(self, route: Route) -> str:
+    def _choose_first_actor(self, route: DatabaseRoute) -> str:
         if self._query.primary:
             return route.primary
         if route.on_demand_replica_region:
             self._request_on_demand_replica(route)
         return route.actors_nearest_first[0]
 
-    def _request_on_demand_replica(self, route: Route) -> None:
+    def _request_on_demand_replica(self, route: DatabaseRoute) -> None:
         if not (self._query.primary or self._query.at):
-            self._routing_state.route_directory.request_on_demand_replica(self._routing_state.name, route)
+            self._routing_state.route_directory.request_on_demand_replica(
+                self._routing_state.database_name, route
+            )
 
     async def _refresh_route(self) -> None:
         await super()._refresh_route()
         if self._route is not None and self._route.on_demand_replica_region:
             self._request_on_demand_replica(self._route)
 
-    def _candidate_actors(self) -> list[str]:
+    def _actors_to_try_in_order(self) -> list[str]:
         """Return the actors that may serve the read, best first."""
         if self._route is None:
             return []
@@ -181,7 +183,7 @@ class ReadRequest(QueryRequest):
             # The server rejects a write in such a query with or without the flag, so it is still a read.
             query = msgspec.structs.replace(query, primary=True)
             self._request_resent_to_writer = ReadRequest(query, destination, expect_read=False)
-        elif self._write_permit is None or self._write_permit.try_claim():
+        elif self._resend_as_write_permit is None or self._resend_as_write_permit.try_claim():
             self._request_resent_to_writer = WriteRequest(query, destination)
         else:
             self._set_reply_exception(Cancelled("the query"))
@@ -192,10 +194,10 @@ class ReadRequest(QueryRequest):
         answer = None
         if self._first_attempt_future is None:
             await self._refresh_route()
-            actors = self._candidate_actors()
+            actors = self._actors_to_try_in_order()
         else:
             assert self._route is not None, "the first attempt used this route"
-            actor, *actors = self._candidate_actors()
+            actor, *actors = self._actors_to_try_in_order()
             if actor == self._route.primary:
                 self._schedule_unresponsive_primary_reports(self._started_at_loop_time)
             self._attempts_in_flight[self._first_attempt_future] = actor
@@ -211,7 +213,7 @@ class ReadRequest(QueryRequest):
             if answer is not None:
                 return answer
             await self._refresh_route()
-            actors = self._candidate_actors()
+            actors = self._actors_to_try_in_order()
         raise AssertionError("unreachable: the deadline ends the loop")
 
     async def _try_actors_in_order(self, actors: Sequence[str]) -> Answer | Failure | None:

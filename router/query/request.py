@@ -30,7 +30,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.sql.hints import FastStatementCache
-from raylite.router.query.ports import Reply, Route, RouteDirectory, Transport
+from raylite.router.query.ports import DatabaseRoute, QueryReply, RouteDirectory, Transport
 
 RETRY_BACKOFF: Final = Backoff(0.02, 0.5)
 DATABASE_UNAVAILABLE_ADVICE: Final = "Run `raylite status` to see why the database is unavailable"
@@ -58,18 +58,18 @@ class DatabaseRoutingState:
     """The routing state that a client's requests to one database share.
 
     Attributes:
-        name: The database's name.
+        database_name: The database's name.
         transport: Sends the queries.
         route_directory: Finds the routes.
         fast_statement_cache: Which reads were fast when they last ran.
-        newest_bookmark: The newest bookmark in any response so far, or "".
+        newest_seen_bookmark: The newest bookmark in any response so far, or "".
     """
 
-    name: str
+    database_name: str
     transport: Transport
     route_directory: RouteDirectory
     fast_statement_cache: FastStatementCache
-    newest_bookmark: str = ""
+    newest_seen_bookmark: str = ""
 
 
 class QueryRequest(abc.ABC):
@@ -85,14 +85,14 @@ class QueryRequest(abc.ABC):
     _attempt_count = 0
     _transient_error_retry_deadline = 0.0
     _was_database_unreachable = False
-    _route: Route | None = None
+    _route: DatabaseRoute | None = None
     _first_attempt_future: QueryResponseFuture | None = None
     _slow_first_attempt_timer: asyncio.TimerHandle | None = None
     _retry_task: asyncio.Task[None] | None = None
     _unresponsive_primary_timer: asyncio.TimerHandle | None = None
     _unresponsive_primary_report_task: asyncio.Task[None] | None = None
     _last_error: Error | None = None
-    reply: asyncio.Future[Reply]
+    reply: asyncio.Future[QueryReply]
     _started_at_loop_time: float
     _started_at_boottime: float
 
@@ -112,10 +112,10 @@ class QueryRequest(abc.ABC):
         self._started_at_boottime = boottime()  # uvloop's clock has a resolution of one millisecond
         self.reply = loop.create_future()
         if tracing.OPENTELEMETRY_SDK_MODULE in sys.modules:
-            self._query, span = tracing.start_client_span(self._query, destination.name)
+            self._query, span = tracing.start_client_span(self._query, destination.database_name)
             self.reply.add_done_callback(partial(tracing.end_client_span, span))
         query = self._query
-        route = destination.route_directory.cached_route(destination.name)
+        route = destination.route_directory.cached_route(destination.database_name)
         if route is not None and route.database_id == query.database:
             self._first_attempt_future = destination.transport.send_if_connected(
                 self._choose_first_actor(route), query
@@ -156,7 +156,7 @@ class QueryRequest(abc.ABC):
         if self._loop.time() < (due := self._started_at_loop_time + limits.LONG_QUERY_SECONDS):
             self._loop.call_at(due, self.cancel)
         elif self._route:
-            self._routing_state.transport.cancel(self._route.actors_nearest_first, self._query.number)
+            self._routing_state.transport.cancel_query(self._route.actors_nearest_first, self._query.number)
 
     async def cancel_and_stop_retries(self) -> None:
         """Cancel the query and send no further attempt. A write that was sent may still take effect."""
@@ -174,7 +174,7 @@ class QueryRequest(abc.ABC):
     # What reads and writes do differently
 
     @abc.abstractmethod
-    def _choose_first_actor(self, route: Route) -> str:
+    def _choose_first_actor(self, route: DatabaseRoute) -> str:
         """Return the actor that gets the first attempt."""
 
     @abc.abstractmethod
@@ -206,9 +206,11 @@ class QueryRequest(abc.ABC):
     def _handle_final_response(self, answer: Answer | Failure) -> None:
         if not self.reply.done():
             self.reply.set_result(
-                Reply(answer, self._attempt_count, 1000 * (boottime() - self._started_at_boottime))
+                QueryReply(answer, self._attempt_count, 1000 * (boottime() - self._started_at_boottime))
             )
-        self._routing_state.newest_bookmark = max(self._routing_state.newest_bookmark, answer.bookmark)
+        self._routing_state.newest_seen_bookmark = max(
+            self._routing_state.newest_seen_bookmark, answer.bookmark
+        )
 
     def _set_reply_exception(self, error: Exception) -> None:
         if not self.reply.done():
@@ -219,7 +221,7 @@ class QueryRequest(abc.ABC):
 
     async def _run_retries(self) -> None:
         try:
-            async with asyncio.timeout_at(self._deadline + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS):
+            async with asyncio.timeout_at(self._deadline_loop_time + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS):
                 outcome: Answer | Failure | Error = await self._retry_until_response()
         except TimeoutError:
             outcome = self._deadline_exceeded_error()
@@ -237,7 +239,9 @@ class QueryRequest(abc.ABC):
             self._set_reply_exception(outcome)
         else:
             if self._was_database_unreachable:
-                self._routing_state.route_directory.on_database_reachable_again(self._routing_state.name)
+                self._routing_state.route_directory.on_database_reachable_again(
+                    self._routing_state.database_name
+                )
             self._handle_final_response(outcome)
 
     async def _cancel_background_work(self) -> None:
@@ -254,9 +258,9 @@ class QueryRequest(abc.ABC):
 
         Keep the previous route if the lookup fails, or if the name now belongs to a different database.
         """
-        name = self._routing_state.name
+        database_name = self._routing_state.database_name
         try:
-            route = await self._routing_state.route_directory.get_route(name)
+            route = await self._routing_state.route_directory.get_route(database_name)
         except (
             Unavailable,
             OutcomeUnknown,
@@ -266,7 +270,7 @@ class QueryRequest(abc.ABC):
         if route.database_id == self._query.database:
             self._route = route
             return
-        self._last_error = DatabaseNotFound(name, route.database_id)
+        self._last_error = DatabaseNotFound(database_name, route.database_id)
         if not self._is_transient_error(self._last_error):
             raise self._last_error
 
@@ -300,7 +304,7 @@ class QueryRequest(abc.ABC):
         ):  # the database may have hibernated or moved
             self._was_database_unreachable = True
             await self._routing_state.route_directory.wait_for_route_change(
-                self._routing_state.name, self._route, seconds
+                self._routing_state.database_name, self._route, seconds
             )
         else:
             await asyncio.sleep(seconds)
@@ -314,14 +318,14 @@ class QueryRequest(abc.ABC):
         return self._unreachable_error(reason, f"{DATABASE_UNAVAILABLE_ADVICE}, then try again.")
 
     def _unreachable_error(self, reason: str, advice: str = "") -> Unreachable:
-        return Unreachable(f"database {self._routing_state.name!r}", reason, advice)
+        return Unreachable(f"database {self._routing_state.database_name!r}", reason, advice)
 
     @property
-    def _deadline(self) -> float:
+    def _deadline_loop_time(self) -> float:
         return self._started_at_loop_time + self._query.seconds
 
     def _seconds_left(self) -> float:
-        return max(0.0, self._deadline - self._loop.time())
+        return max(0.0, self._deadline_loop_time - self._loop.time())
 
     # Failure detection
 
@@ -341,5 +345,7 @@ class QueryRequest(abc.ABC):
         )
         if self._unresponsive_primary_report_task is None or self._unresponsive_primary_report_task.done():
             self._unresponsive_primary_report_task = self._loop.create_task(
-                self._routing_state.route_directory.report_unresponsive_primary(self._routing_state.name)
+                self._routing_state.route_directory.report_unresponsive_primary(
+                    self._routing_state.database_name
+                )
             )

@@ -10,10 +10,10 @@ from raylite.policies.errors import Cancelled
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Query
 from raylite.policies.sql.hints import FastStatementCache, looks_like_read
-from raylite.router.query.ports import Reply, RouteDirectory, Transport
+from raylite.router.query.ports import QueryReply, RouteDirectory, Transport
 from raylite.router.query.read import ReadRequest, try_read_on_calling_thread
 from raylite.router.query.request import DatabaseRoutingState, QueryRequest
-from raylite.router.query.write import WritePermit, WriteRequest
+from raylite.router.query.write import RevocableWritePermit, WriteRequest
 
 
 class Router:
@@ -39,7 +39,7 @@ class Router:
         self._transport, self._route_directory = transport, directory
         self._routing_state = DatabaseRoutingState(name, transport, directory, FastStatementCache())
 
-    async def run_query(self, query: Query, permit: WritePermit | None = None) -> Reply:
+    async def run_query(self, query: Query, permit: RevocableWritePermit | None = None) -> QueryReply:
         """Run a query within `query.seconds`. An error that an actor reports is returned as a `Failure`.
 
         If the calling task is cancelled, a write may still take effect.
@@ -59,7 +59,7 @@ class Router:
             await request.cancel_and_stop_retries()
             raise
 
-    def start_query(self, query: Query, permit: WritePermit | None = None) -> QueryRequest:
+    def start_query(self, query: Query, permit: RevocableWritePermit | None = None) -> QueryRequest:
         """Start sending a query, and return its `ReadRequest` or `WriteRequest` without waiting for the reply.
 
         Raise `Cancelled` if the query must be sent as a write and `permit` has been revoked.
@@ -75,7 +75,9 @@ class Router:
         request.start()
         return request
 
-    def try_read_on_calling_thread(self, query: Query, seen: Bookmark | None, *, waits: bool) -> Reply | None:
+    def try_read_on_calling_thread(
+        self, query: Query, seen: Bookmark | None, *, waits: bool
+    ) -> QueryReply | None:
         """Try to run a read on the calling thread. Only SQL that was fast when it last ran is eligible.
 
         The thread reads the nearest replica's file if the file is on this node. Otherwise it uses a blocking socket.
@@ -98,11 +100,11 @@ class Router:
         """
         return self._transport, self._route_directory
 
-    async def nearest_actors(self) -> list[str]:
+    async def get_actors_nearest_first(self) -> list[str]:
         """Return the actors of the primary and all usable replicas, nearest first."""
         return (await self._route_directory.get_route(self.name)).actors_nearest_first
 
-    async def primary(self) -> str:
+    async def get_primary_actor_name(self) -> str:
         """Return the actor name of the database's primary."""
         return (await self._route_directory.get_route(self.name)).primary
 

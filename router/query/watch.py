@@ -15,7 +15,7 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.errors import NoQuorum, Overloaded, Unreachable
-from raylite.policies.query import Answer, Mode, Query, Watch, error_from_failure
+from raylite.policies.query import Answer, LongPollOptions, Mode, Query, error_from_failure
 from raylite.router.query.request import RETRY_BACKOFF
 from raylite.router.query.router import Router
 
@@ -84,8 +84,14 @@ async def wait_for_commit(
     while True:
         wait = max(0.0, min(until - boottime(), limits.LIVE_QUERY_LONG_POLL_SECONDS))
         query = Query(
-            database_id, Mode.RUN, (), "", wait + retry, primary, watch=Watch(after, b"", wait, retry)
+            database_id,
+            Mode.RUN,
+            (),
+            "",
+            wait + retry,
+            primary,
+            watch=LongPollOptions(after, b"", wait, retry),
         )
         answer, _ = await send_long_poll(router, query)
-        if answer.seen > after or boottime() >= until:
-            return answer.seen
+        if answer.next_poll_bookmark > after or boottime() >= until:
+            return answer.next_poll_bookmark

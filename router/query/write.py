@@ -34,7 +34,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode, Query, error_from_failure
 from raylite.policies.retry import WriteAttemptEvent, WriteAttemptState
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 from raylite.router.query.request import (
     CLIENT_SHUTDOWN_MESSAGE,
     DATABASE_UNAVAILABLE_ADVICE,
@@ -60,22 +60,22 @@ The primary would return the same error for the same idempotency key.
 """
 
 
-class WritePermit:
+class RevocableWritePermit:
     """A one-time permission to send a query as a write, which the calling thread can revoke if it gives up.
 
     The first of `try_claim` and `revoke` succeeds, and the other fails.
     """
 
     def __init__(self) -> None:
-        self._claim_lock = threading.Lock()
+        self._claim_or_revoke_lock = threading.Lock()
 
     def try_claim(self) -> bool:
         """Claim the right to send the query as a write. Return False if the permit was already revoked."""
-        return self._claim_lock.acquire(blocking=False)
+        return self._claim_or_revoke_lock.acquire(blocking=False)
 
     def revoke(self) -> bool:
         """Prevent the query from ever being sent as a write. Return False if it is too late for that."""
-        return self._claim_lock.acquire(blocking=False)
+        return self._claim_or_revoke_lock.acquire(blocking=False)
 
 
 class WriteRequest(QueryRequest):
@@ -95,13 +95,13 @@ class WriteRequest(QueryRequest):
         elif query.mode is Mode.COMMIT or not (query.transaction or query.mode is Mode.SCRIPT):
             key, since = (
                 machine.current_machine.secure_random_bytes(IDEMPOTENCY_KEY_BYTES),
-                max(destination.newest_bookmark, query.bookmark),
+                max(destination.newest_seen_bookmark, query.bookmark),
             )
         number = query.number or next(query_id_counter)
         query = msgspec.structs.replace(query, key=key, since=since, number=number, expect_read=False)
         super().__init__(query, destination)
 
-    def _choose_first_actor(self, route: Route) -> str:
+    def _choose_first_actor(self, route: DatabaseRoute) -> str:
         return route.primary
 
     async def _retry_until_response(self) -> Answer | Failure:
@@ -160,7 +160,7 @@ class WriteRequest(QueryRequest):
         if isinstance(error, OutcomeUnknown):
             self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.LOST)
             self._in_doubt_reason = (
-                error.reason if error.database == self._routing_state.name else error.summary
+                error.reason if error.database == self._routing_state.database_name else error.summary
             )
             retry = bool(self._query.key or self._query.transaction)
             if not retry and isinstance(error, NoReply):
@@ -211,4 +211,4 @@ class WriteRequest(QueryRequest):
         )
 
     def _outcome_unknown_error(self, reason: str) -> OutcomeUnknown:
-        return OutcomeUnknown(self._routing_state.name, reason)
+        return OutcomeUnknown(self._routing_state.database_name, reason)

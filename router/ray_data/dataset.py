@@ -17,10 +17,10 @@ from ray.data.datasource import Datasource, ReadTask
 from raylite.policies.query import Value
 from raylite.router.client import api
 from raylite.router.ray_data.partitions import (
-    Column,
     ColumnKind,
     PartitionedReadPlan,
     PartitionQuery,
+    TypedResultColumn,
     read_partition,
 )
 
@@ -45,7 +45,7 @@ class ReadPlanDatasource(Datasource):
 
     def get_name(self) -> str:
         """Return the name that Ray's progress bars and dashboard show."""
-        return f"raylite {self._plan.database}"
+        return f"raylite {self._plan.database_name}"
 
     def estimate_inmemory_data_size(self) -> int | None:
         """Return None, because the size is unknown."""
@@ -72,7 +72,7 @@ def dataset_from_read_plan(plan: PartitionedReadPlan, options: dict[str, Any]) -
 
 
 def rows_to_arrow_table(
-    columns: tuple[Column, ...] | None, names: list[Value], rows: list[list[Value]]
+    columns: tuple[TypedResultColumn, ...] | None, names: list[Value], rows: list[list[Value]]
 ) -> pa.Table:
     """Convert rows to an Arrow table with the types of `columns`, or with inferred types if that is None."""
     found = list(zip(*rows, strict=True)) or [()] * len(names)
@@ -84,5 +84,5 @@ def rows_to_arrow_table(
 
 
 def _read_partition_as_arrow_tables(plan: PartitionedReadPlan, part: PartitionQuery) -> Iterable[pa.Table]:
-    names, *rows = read_partition(plan, part, api.connect(plan.database, region=part.region or None))
+    names, *rows = read_partition(plan, part, api.connect(plan.database_name, region=part.region or None))
     return [rows_to_arrow_table(plan.columns, names, rows)]

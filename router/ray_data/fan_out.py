@@ -16,8 +16,8 @@ from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.router.admin.matching import (
     count_matching_databases,
     iterate_async_generator_blocking,
+    iterate_databases_matching_glob,
     map_databases_concurrently,
-    matching_databases,
     with_retries,
 )
 from raylite.router.client import api
@@ -37,11 +37,14 @@ MIN_DATABASES_PER_TASK: Final = 16
 
 
 class FanOutQuery(msgspec.Struct, frozen=True):
-    """A query to run on every database whose name matches a pattern. `seconds` is the timeout on one database."""
+    """A query to run on every database whose name matches a pattern.
+
+    `per_database_timeout_seconds` is the timeout on one database.
+    """
 
     database_name_pattern: str
     statement: Statement
-    seconds: float
+    per_database_timeout_seconds: float
     skip_failed_databases: bool = False
 
 
@@ -55,10 +58,10 @@ class DatabaseNameRange(msgspec.Struct, frozen=True):
     end_inclusive: str | None
 
 
-class DatabaseRows(msgspec.Struct, frozen=True, array_like=True):
+class RowsFromOneDatabase(msgspec.Struct, frozen=True, array_like=True):
     """A consecutive slice of the rows that one database returned."""
 
-    database: str
+    database_name: str
     columns: tuple[str, ...]
     rows: list[tuple[Value, ...]]
 
@@ -68,7 +71,7 @@ class EncodedResultChunk(msgspec.Struct, frozen=True):
 
     Attributes:
         encoded_summary: A `FanOutSummary` with column types, a row count and errors.
-        encoded_rows: A list of `DatabaseRows`.
+        encoded_rows: A list of `RowsFromOneDatabase`.
     """
 
     encoded_summary: bytes
@@ -102,7 +105,9 @@ def query_databases_in_name_range(
     are then left out, unless `fan_out.skip_failed_databases` is set.
     """
     summary, pieces, size = FanOutSummary(), list[msgspec.Raw](), 0
-    entries = matching_databases(fan_out.database_name_pattern, names.start_exclusive, names.end_inclusive)
+    entries = iterate_databases_matching_glob(
+        fan_out.database_name_pattern, names.start_exclusive, names.end_inclusive
+    )
     with closing(
         iterate_async_generator_blocking(
             map_databases_concurrently(
@@ -118,7 +123,7 @@ def query_databases_in_name_range(
                 if fan_out.skip_failed_databases:
                     continue
                 break
-            summary.add_rows(database, result.columns, result.rows)
+            summary.record_row_count_and_types(database, result.columns, result.rows)
             for piece in _encode_rows(database, result.columns, result.rows):
                 if pieces and size + len(piece) > MAX_RESULT_CHUNK_BYTES:
                     yield _encode_result_chunk(summary, pieces)
@@ -128,15 +133,21 @@ def query_databases_in_name_range(
     yield _encode_result_chunk(summary, pieces)
 
 
-def decode_rows(encoded: bytes) -> list[DatabaseRows]:
+def decode_rows(encoded: bytes) -> list[RowsFromOneDatabase]:
     """Decode `EncodedResultChunk.encoded_rows` into slices of rows, each from one database."""
-    return msgspec.msgpack.decode(encoded, type=list[DatabaseRows])
+    return msgspec.msgpack.decode(encoded, type=list[RowsFromOneDatabase])
 
 
 async def _query_database(fan_out: FanOutQuery, entry: DatabaseEntry) -> tuple[str, Rows | Error]:
     # The server enforces `only_reads`. A read at the primary is current, and starts no on-demand replica.
     query = Query(
-        entry.database_id, Mode.RUN, (fan_out.statement,), "", fan_out.seconds, primary=True, only_reads=True
+        entry.database_id,
+        Mode.RUN,
+        (fan_out.statement,),
+        "",
+        fan_out.per_database_timeout_seconds,
+        primary=True,
+        only_reads=True,
     )
     session = (await api.open_database_from_entry(entry)).with_session(ALWAYS_PRIMARY).asker
     assert isinstance(session, SessionAsker)
@@ -153,10 +164,10 @@ async def _query_database(fan_out: FanOutQuery, entry: DatabaseEntry) -> tuple[s
 
 
 def _encode_rows(database: str, columns: tuple[str, ...], rows: list[tuple[Value, ...]]) -> Iterator[bytes]:
-    """Yield a database's rows as encoded `DatabaseRows`, each of which fits in a chunk or has only one row."""
+    """Yield a database's rows as encoded `RowsFromOneDatabase`, each of which fits in a chunk or has only one row."""
     if not rows:
         return
-    encoded = msgspec.msgpack.encode(DatabaseRows(database, columns, rows))
+    encoded = msgspec.msgpack.encode(RowsFromOneDatabase(database, columns, rows))
     if len(encoded) <= MAX_RESULT_CHUNK_BYTES or len(rows) == 1:
         yield encoded
         return

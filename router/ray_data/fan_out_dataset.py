@@ -24,7 +24,7 @@ from raylite.router.ray_data.fan_out import (
     decode_rows,
     query_databases_in_name_range,
 )
-from raylite.router.ray_data.partitions import Column
+from raylite.router.ray_data.partitions import TypedResultColumn
 from raylite.router.ray_data.schema import FanOutSummary
 
 
@@ -70,7 +70,7 @@ def execute(
 
 
 def result_chunks_to_row_dataset(
-    chunks: ray.data.Dataset, columns: tuple[Column, ...], rows: int, options: dict[str, Any]
+    chunks: ray.data.Dataset, columns: tuple[TypedResultColumn, ...], rows: int, options: dict[str, Any]
 ) -> ray.data.Dataset:
     """Convert a dataset of encoded result chunks to a dataset of rows with the given columns and types."""
     if not rows:  # a dataset without blocks would have no schema
@@ -88,7 +88,9 @@ def read_result_chunks(fan_out: FanOutQuery, names: DatabaseNameRange) -> Iterat
         yield pa.Table.from_arrays(arrays, ["summary", "pieces"])
 
 
-def result_chunks_to_arrow_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[pa.Table]:
+def result_chunks_to_arrow_tables(
+    columns: tuple[TypedResultColumn, ...], chunks: pa.Table
+) -> Iterator[pa.Table]:
     """Decode each result chunk to an Arrow table.
 
     A column that a database did not return is NULL in that database's rows.
@@ -99,7 +101,8 @@ def result_chunks_to_arrow_tables(columns: tuple[Column, ...], chunks: pa.Table)
             positions = {name: index for index, name in enumerate(piece.columns)}
             order = [positions.get(one.name) for one in columns[1:]]
             rows += [
-                [piece.database, *[None if at is None else row[at] for at in order]] for row in piece.rows
+                [piece.database_name, *[None if at is None else row[at] for at in order]]
+                for row in piece.rows
             ]
         if rows:
             yield rows_to_arrow_table(columns, [one.name for one in columns], rows)

@@ -16,11 +16,11 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.policies.query import InternalSqlText, Value
+from raylite.policies.query import RayliteGeneratedSql, Value
 from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.client.sync import Database, Past, Session
 
-Number = int | float
+IntOrFloat = int | float
 _COLUMNS_PER_TYPE_AND_RANGE_QUERY = 400
 """The number of columns that one statement summarizes, because a SQLite result has at most 2,000 columns."""
 _HAS_REAL_FLAG, _HAS_LARGE_INTEGER_FLAG = 1, 2
@@ -38,7 +38,7 @@ class ColumnKind(enum.StrEnum):
     BLOB = "blob"
 
 
-class Column(msgspec.Struct, frozen=True):
+class TypedResultColumn(msgspec.Struct, frozen=True):
     """A result column.
 
     `min_value` and `max_value` are the minimum and maximum of a numeric column, and otherwise None.
@@ -46,8 +46,8 @@ class Column(msgspec.Struct, frozen=True):
 
     name: str
     kind: ColumnKind
-    min_value: Number | None = None
-    max_value: Number | None = None
+    min_value: IntOrFloat | None = None
+    max_value: IntOrFloat | None = None
 
 
 class PartitionQuery(msgspec.Struct, frozen=True):
@@ -71,10 +71,10 @@ class PartitionedReadPlan(msgspec.Struct, frozen=True):
         columns: The result's columns and their types, or None if only one partition was requested.
     """
 
-    database: str
+    database_name: str
     bookmark: str
     partitions: tuple[PartitionQuery, ...]
-    columns: tuple[Column, ...] | None = None
+    columns: tuple[TypedResultColumn, ...] | None = None
 
 
 def plan_partitioned_read(
@@ -124,13 +124,17 @@ def _fetch_primary_bookmark(database: Database) -> str:
     return session.bookmark
 
 
-def _query_column_types_and_ranges(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column, ...]:
+def _query_column_types_and_ranges(
+    source: Past, inner: str, params: Sequence[Value]
+) -> tuple[TypedResultColumn, ...]:
     """Return the columns of a query's result, with their types and their minimum and maximum values."""
     names = [str(one) for one in source.prepare(f"{inner} LIMIT 0").bind(*params).raw(column_names=True)[0]]
-    found: list[Column] = []
+    found: list[TypedResultColumn] = []
     for start in range(0, len(names), _COLUMNS_PER_TYPE_AND_RANGE_QUERY):
         some = names[start : start + _COLUMNS_PER_TYPE_AND_RANGE_QUERY]
-        facts = InternalSqlText(f"SELECT {', '.join(map(_column_type_and_range_sql, some))} FROM ({inner})")
+        facts = RayliteGeneratedSql(
+            f"SELECT {', '.join(map(_column_type_and_range_sql, some))} FROM ({inner})"
+        )
         row = source.prepare(facts).bind(*params).raw()[0]
         found += [
             _column_from_type_and_range(name, row[5 * index : 5 * index + 5])
@@ -152,27 +156,29 @@ def _column_type_and_range_sql(name: str) -> str:
     return f"typeof(min({it})), typeof(max({it})), {kinds}, min({number}), max({number})"
 
 
-def _column_from_type_and_range(name: str, facts: Sequence[Value]) -> Column:
+def _column_from_type_and_range(name: str, facts: Sequence[Value]) -> TypedResultColumn:
     kinds = {str(facts[0]), str(facts[1])}
     low, high = facts[3], facts[4]
     if kinds <= {ColumnKind.INTEGER, ColumnKind.REAL}:
-        assert isinstance(low, Number), "its type says so"
-        assert isinstance(high, Number), "its type says so"
+        assert isinstance(low, IntOrFloat), "its type says so"
+        assert isinstance(high, IntOrFloat), "its type says so"
         if facts[2] == _HAS_REAL_FLAG + _HAS_LARGE_INTEGER_FLAG:
             raise ParameterError(
                 f"column {name!r} mixes REAL values with integers that are too large to convert to REAL exactly",
                 _MIXED_COLUMN_TYPES_ADVICE,
             )
-        return Column(name, ColumnKind.REAL if facts[2] == _HAS_REAL_FLAG else ColumnKind.INTEGER, low, high)
+        return TypedResultColumn(
+            name, ColumnKind.REAL if facts[2] == _HAS_REAL_FLAG else ColumnKind.INTEGER, low, high
+        )
     if len(kinds) == 1:
-        return Column(name, ColumnKind(kinds.pop()))
+        return TypedResultColumn(name, ColumnKind(kinds.pop()))
     raise ParameterError(
         f"column {name!r} has values of several types ({' and '.join(sorted(kinds))})",
         _MIXED_COLUMN_TYPES_ADVICE,
     )
 
 
-def _choose_partition_column(columns: Sequence[Column], name: str) -> Column:
+def _choose_partition_column(columns: Sequence[TypedResultColumn], name: str) -> TypedResultColumn:
     """Return the column by whose values to split a result: `name`, or the first numeric one if `name` is "".
 
     Raise `ParameterError` if there is no such column whose values are all finite numbers or NULL.
@@ -196,7 +202,9 @@ def _choose_partition_column(columns: Sequence[Column], name: str) -> Column:
     return min(found, key=lambda one: one.min_value is None)
 
 
-def partition_where_clauses(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
+def partition_where_clauses(
+    column: TypedResultColumn, count: int
+) -> list[tuple[str, tuple[IntOrFloat, ...]]]:
     """Return the WHERE conditions, with their parameters, that split a result into at most `count` partitions.
 
     Each row meets exactly one of the conditions.
@@ -212,7 +220,7 @@ def partition_where_clauses(column: Column, count: int) -> list[tuple[str, tuple
     ]
 
 
-def _partition_boundaries(column: Column, count: int) -> list[Number]:
+def _partition_boundaries(column: TypedResultColumn, count: int) -> list[IntOrFloat]:
     """Return the values, in ascending order, that divide a column's range into at most `count` equal partitions."""
     low, high = column.min_value, column.max_value
     if low is None or high is None:

@@ -99,13 +99,15 @@ def query_all(
     from raylite.router.ray_data import fan_out_dataset  # noqa: PLC0415 - Ray Data is an extra, and slow to import
 
     chunks, summary = fan_out_dataset.execute(fan_out, ranges, options)
-    _raise_or_warn_about_failures(summary.errors(), skip=skip_failed and bool(summary.columns))
+    _raise_or_warn_about_failures(
+        summary.decode_errors_by_database(), skip=skip_failed and bool(summary.columns)
+    )
     return fan_out_dataset.result_chunks_to_row_dataset(
-        chunks, summary.schema(database_column), summary.rows, options
+        chunks, summary.infer_dataset_columns(database_column), summary.rows, options
     )
 
 
-class _SkippedDatabases(RuntimeWarning):
+class _SkippedDatabasesWarning(RuntimeWarning):
     errors: Mapping[str, Error]
 
 
@@ -122,7 +124,7 @@ def _raise_or_warn_about_failures(errors: Mapping[str, Error], *, skip: bool) ->
     ]
     if len(errors) > len(causes):
         causes.append(f"and {len(errors) - len(causes):,} more")
-    warning = _SkippedDatabases(
+    warning = _SkippedDatabasesWarning(
         f"query_all skipped the databases on which the query failed ({'; '.join(causes)})"
     )
     warning.errors = errors

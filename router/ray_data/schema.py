@@ -9,7 +9,7 @@ import msgspec
 
 from raylite.policies.errors import Error, ParameterError, decode, encode
 from raylite.policies.query import Value
-from raylite.router.ray_data.partitions import Column, ColumnKind
+from raylite.router.ray_data.partitions import ColumnKind, TypedResultColumn
 
 _COLUMN_KIND_BY_PYTHON_TYPE: Final = {
     int: ColumnKind.INTEGER,
@@ -22,7 +22,7 @@ _MAX_INTEGER_EXACT_IN_FLOAT64: Final = 1 << 53
 _MIXED_COLUMN_TYPES_ADVICE: Final = "Use CAST in the query to give the column a single type."
 
 
-class ColumnTypes(msgspec.Struct):
+class ObservedColumnTypes(msgspec.Struct):
     """The value types found in one result column across databases.
 
     `example_database_by_kind` maps each type to a database that returned it. `database_with_large_integer` names a
@@ -36,18 +36,20 @@ class ColumnTypes(msgspec.Struct):
 class FanOutSummary(msgspec.Struct):
     """The column types, row count and errors that a query produced on a group of databases.
 
-    `failures` maps each failed database to its error, as serialized by `encode`.
+    `encoded_errors_by_database` maps each failed database to its error, as serialized by `encode`.
     """
 
-    columns: dict[str, ColumnTypes] = {}
+    columns: dict[str, ObservedColumnTypes] = {}
     rows: int = 0
-    failures: dict[str, tuple[str, tuple[str | int | float, ...]]] = {}
+    encoded_errors_by_database: dict[str, tuple[str, tuple[str | int | float, ...]]] = {}
 
-    def add_rows(self, database: str, names: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
+    def record_row_count_and_types(
+        self, database: str, names: Sequence[str], rows: Sequence[Sequence[Value]]
+    ) -> None:
         """Add the row count and column types of one database's result to the summary."""
         self.rows += len(rows)
         for index, name in enumerate(names):
-            column = self.columns.setdefault(name, ColumnTypes())
+            column = self.columns.setdefault(name, ObservedColumnTypes())
             values = [row[index] for row in rows]
             types = set(map(type, values))
             for python_type, kind in _COLUMN_KIND_BY_PYTHON_TYPE.items():
@@ -60,24 +62,27 @@ class FanOutSummary(msgspec.Struct):
 
     def add_failure(self, database: str, error: Error) -> None:
         """Record the error of one database."""
-        self.failures[database] = encode(error)
+        self.encoded_errors_by_database[database] = encode(error)
 
     def merge(self, other: FanOutSummary) -> None:
         """Add another summary to this one."""
         self.rows += other.rows
-        self.failures |= other.failures
+        self.encoded_errors_by_database |= other.encoded_errors_by_database
         for name, found in other.columns.items():
-            column = self.columns.setdefault(name, ColumnTypes())
+            column = self.columns.setdefault(name, ObservedColumnTypes())
             column.example_database_by_kind = found.example_database_by_kind | column.example_database_by_kind
             column.database_with_large_integer = (
                 column.database_with_large_integer or found.database_with_large_integer
             )
 
-    def errors(self) -> dict[str, Error]:
+    def decode_errors_by_database(self) -> dict[str, Error]:
         """Return the error of each failed database, ordered by name."""
-        return {database: decode(*self.failures[database]) for database in sorted(self.failures)}
+        return {
+            database: decode(*self.encoded_errors_by_database[database])
+            for database in sorted(self.encoded_errors_by_database)
+        }
 
-    def schema(self, database_column: str) -> tuple[Column, ...]:
+    def infer_dataset_columns(self, database_column: str) -> tuple[TypedResultColumn, ...]:
         """Return the dataset's columns, starting with the one for the database's name.
 
         Raises:
@@ -88,8 +93,10 @@ class FanOutSummary(msgspec.Struct):
                 f"the query returns a column named {database_column!r}, which is reserved for the database's name",
                 "Rename the column with AS, or choose another name with the `database_column` argument.",
             )
-        columns = (Column(name, _common_column_kind(name, found)) for name, found in self.columns.items())
-        return (Column(database_column, ColumnKind.TEXT), *columns)
+        columns = (
+            TypedResultColumn(name, _common_column_kind(name, found)) for name, found in self.columns.items()
+        )
+        return (TypedResultColumn(database_column, ColumnKind.TEXT), *columns)
 
 
 def check_distinct_column_names(names: Sequence[str]) -> None:
@@ -99,7 +106,7 @@ def check_distinct_column_names(names: Sequence[str]) -> None:
         raise ParameterError(f"the query returns several columns named {name!r}", "Rename them with AS.")
 
 
-def _common_column_kind(name: str, column: ColumnTypes) -> ColumnKind:
+def _common_column_kind(name: str, column: ObservedColumnTypes) -> ColumnKind:
     if len(column.example_database_by_kind) <= 1:
         return next(iter(column.example_database_by_kind), ColumnKind.NULL)
     if set(column.example_database_by_kind) != {ColumnKind.INTEGER, ColumnKind.REAL}:

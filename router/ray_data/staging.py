@@ -23,10 +23,10 @@ from raylite.policies.errors import Error, Interrupted, OutcomeUnknown, Statemen
 from raylite.policies.features.table_load import (
     STAGING_TABLE_COLUMNS_SQL,
     STAGING_TABLE_PREFIX,
-    StagedChunks,
-    TableLoad,
+    BulkLoadTarget,
+    StagingTableRowChunks,
 )
-from raylite.policies.query import InternalSqlText
+from raylite.policies.query import RayliteGeneratedSql
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
 from raylite.router.features.files import loading
@@ -49,7 +49,7 @@ class StagedRowsReceipt(msgspec.Struct, frozen=True):
 
     attempt_id: str
     chunk_count: int
-    rows: int
+    row_count: int
     value_kinds_by_column: dict[str, ValueKinds]
     user_notes: dict[str, str]
 
@@ -60,14 +60,15 @@ class StagingTable:
     It holds no connection, so it can be pickled for tasks.
     """
 
-    def __init__(self, database: Database, table: str, options: TableLoadOptions | None = None) -> None:
+    def __init__(self, database: Database, table: str, load_options: TableLoadOptions | None = None) -> None:
         """Create the staging table, and drop those that other drivers have abandoned."""
         check_table_name(table)
         self.name = STAGING_TABLE_PREFIX + machine.token_hex(_TABLE_AND_ATTEMPT_ID_BYTES)
         self.target_table = TargetTable(
-            table, _call_with_retries(database.prepare(InternalSqlText(DESCRIBE_COLUMNS_SQL)).bind(table).raw)
+            table,
+            _call_with_retries(database.prepare(RayliteGeneratedSql(DESCRIBE_COLUMNS_SQL)).bind(table).raw),
         )
-        self.options = options or TableLoadOptions()
+        self.load_options = load_options or TableLoadOptions()
         _drop_abandoned_staging_tables(database)
         create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_TABLE_COLUMNS_SQL}")
         date = database.prepare(f"INSERT OR IGNORE INTO {self.name} (attempt, number) VALUES ('started', 0)")
@@ -80,7 +81,7 @@ class StagingTable:
         """
         attempt, encoder, chunks = (
             machine.token_hex(_TABLE_AND_ATTEMPT_ID_BYTES),
-            RowEncoder(self.target_table, self.options),
+            RowEncoder(self.target_table, self.load_options),
             0,
         )
         insert = database.prepare(
@@ -91,7 +92,7 @@ class StagingTable:
                 _call_with_retries(insert.bind(attempt, chunks, chunk).run)
                 chunks += 1
         return StagedRowsReceipt(
-            attempt, chunks, encoder.rows, encoder.value_kinds_by_column, encoder.user_notes
+            attempt, chunks, encoder.encoded_row_count, encoder.value_kinds_by_column, encoder.user_notes
         )
 
     def commit_to_target_table(
@@ -102,14 +103,14 @@ class StagingTable:
         Only the rows of the write task attempts in `receipts` are moved. Return a summary of the load.
         """
         chosen = {one.attempt_id: one for one in receipts}.values()
-        encoder = RowEncoder(self.target_table, self.options)
+        encoder = RowEncoder(self.target_table, self.load_options)
         for receipt in [
-            one for one in chosen if one.rows
+            one for one in chosen if one.row_count
         ] or chosen:  # the types of an empty block are arbitrary
             encoder.register_source_columns(receipt.value_kinds_by_column)
         columns = encoder.column_types()
-        staged = StagedChunks(self.name, {one.attempt_id: one.chunk_count for one in chosen})
-        load = TableLoad(self.target_table.table_name, columns, staged)
+        staged = StagingTableRowChunks(self.name, {one.attempt_id: one.chunk_count for one in chosen})
+        load = BulkLoadTarget(self.target_table.table_name, columns, staged)
         imported = _call_with_retries(
             lambda: background.run(
                 loading.load_from_staging_table(database.inner.asker, load, seconds),
@@ -118,8 +119,10 @@ class StagingTable:
             seconds,
         )
         notes = {kind: note for one in chosen for kind, note in one.user_notes.items()}
-        rows = sum(one.rows for one in chosen)
-        return loading.build_load_result(self.target_table, columns, rows, list(notes.values()), imported)
+        row_count = sum(one.row_count for one in chosen)
+        return loading.build_load_result(
+            self.target_table, columns, row_count, list(notes.values()), imported
+        )
 
     def drop(self, database: Database) -> None:
         """Drop the staging table. If that fails, a later `write_dataset` drops it."""
@@ -128,7 +131,7 @@ class StagingTable:
 
 
 def _drop_abandoned_staging_tables(database: Database) -> None:
-    for (name,) in _call_with_retries(database.prepare(InternalSqlText(_LIST_STAGING_TABLES_SQL)).raw):
+    for (name,) in _call_with_retries(database.prepare(RayliteGeneratedSql(_LIST_STAGING_TABLES_SQL)).raw):
         is_idle = database.prepare(f"SELECT max(written_at) < unixepoch() - ? FROM {name!s}")
         with contextlib.suppress(Error):  # its own driver, or another driver, may have dropped it just now
             if is_idle.bind(limits.STAGED_ROWS_EXPIRY_SECONDS).raw() == [[1]]:

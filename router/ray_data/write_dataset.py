@@ -64,7 +64,7 @@ def write_dataset(
         )
     import ray.data  # noqa: PLC0415 - Ray Data takes a second to import, and is an extra
 
-    from raylite.router.ray_data.datasink import StagingSink  # noqa: PLC0415
+    from raylite.router.ray_data.datasink import StagingTableDatasink  # noqa: PLC0415
 
     if not isinstance(dataset, ray.data.Dataset):
         raise ParameterError(
@@ -82,8 +82,8 @@ def write_dataset(
     seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
     staging = StagingTable(handle, table, reading)
     try:
-        sink = StagingSink(handle.name, staging)
+        sink = StagingTableDatasink(handle.name, staging)
         dataset.write_datasink(sink, **options)
-        return staging.commit_to_target_table(handle, sink.task_receipts, seconds)
+        return staging.commit_to_target_table(handle, sink.staged_rows_receipts, seconds)
     finally:
         staging.drop(handle)

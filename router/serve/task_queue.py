@@ -21,7 +21,7 @@ from typing import Any, Final
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 from raylite.policies.errors import Error, Invalid, OutcomeNotKept, OutcomeUnknown, Unavailable
-from raylite.policies.query import InternalSqlText
+from raylite.policies.query import RayliteGeneratedSql
 from raylite.router.client import api
 from raylite.router.client.sync import Database
 
@@ -44,10 +44,10 @@ CREATE TABLE IF NOT EXISTS serve_tasks (
 CREATE INDEX IF NOT EXISTS serve_tasks_due ON serve_tasks (queue, due) WHERE status IN ('PENDING', 'STARTED', 'RETRY');
 CREATE INDEX IF NOT EXISTS serve_tasks_over ON serve_tasks (due) WHERE status NOT IN ('PENDING', 'STARTED', 'RETRY');
 """
-_NOW_SQL: Final = "unixepoch('subsec')"
+_UNIX_NOW_SQL: Final = "unixepoch('subsec')"
 _NEXT_DUE_TASK_SQL: Final = f"""
 SELECT id FROM serve_tasks
-WHERE queue = ? AND status IN ('PENDING', 'STARTED', 'RETRY') AND due <= {_NOW_SQL} ORDER BY due LIMIT 1
+WHERE queue = ? AND status IN ('PENDING', 'STARTED', 'RETRY') AND due <= {_UNIX_NOW_SQL} ORDER BY due LIMIT 1
 """
 
 
@@ -80,7 +80,7 @@ class TaskQueue(TaskProcessorAdapter):
 
     def __init__(self, config: TaskProcessorConfig) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # Ray's
-        self._config, self._handlers = config, dict[str, Callable[..., Any]]()
+        self._config, self._handlers_by_task_name = config, dict[str, Callable[..., Any]]()
         self._worker_threads: list[threading.Thread] = []
         self._stop_event = (
             threading.Event()
@@ -107,7 +107,7 @@ class TaskQueue(TaskProcessorAdapter):
             func: The function or coroutine function that runs the tasks.
             name: The task name. The default is the function's name.
         """
-        self._handlers[name or func.__name__] = func
+        self._handlers_by_task_name[name or func.__name__] = func
 
     # Producers
 
@@ -139,7 +139,9 @@ class TaskQueue(TaskProcessorAdapter):
     def _insert_task(self, name: str, args: object, delay: float) -> TaskResult:
         task_id = str(uuid.uuid4())
         add = "INSERT INTO serve_tasks (id, queue, name, args, status, due, created)"
-        values = f"VALUES (?, ?, ?, ?, 'PENDING', {_NOW_SQL} + ?, {_NOW_SQL}) ON CONFLICT DO NOTHING"
+        values = (
+            f"VALUES (?, ?, ?, ?, 'PENDING', {_UNIX_NOW_SQL} + ?, {_UNIX_NOW_SQL}) ON CONFLICT DO NOTHING"
+        )
         task = (task_id, self._config.queue_name, name, json.dumps(args), delay)
         insert = self._database.prepare(f"{add} {values}").bind(*task)
         for is_last in (False, False, True):  # the task's id makes the insert idempotent
@@ -165,7 +167,7 @@ class TaskQueue(TaskProcessorAdapter):
             KeyError: The task does not exist. A finished task is deleted after one day.
         """
         find = self._database.prepare(
-            InternalSqlText("SELECT status, created, result FROM serve_tasks WHERE id = ?")
+            RayliteGeneratedSql("SELECT status, created, result FROM serve_tasks WHERE id = ?")
         )
         found = find.bind(task_id).first()
         if found is None:
@@ -183,13 +185,15 @@ class TaskQueue(TaskProcessorAdapter):
         Args:
             task_id: The id that `enqueue_task_sync` returned.
         """
-        cancel = f"UPDATE serve_tasks SET status = 'REVOKED', result = NULL, due = {_NOW_SQL} WHERE id = ?"
+        cancel = (
+            f"UPDATE serve_tasks SET status = 'REVOKED', result = NULL, due = {_UNIX_NOW_SQL} WHERE id = ?"
+        )
         self._database.prepare(f"{cancel} AND status IN ('PENDING', 'STARTED', 'RETRY')").bind(task_id).run()
 
     def get_metrics_sync(self) -> dict[str, Any]:
         """Return a dict that maps each task status to the number of tasks in this queue that have the status."""
         count = "SELECT status, count(*) AS tasks FROM serve_tasks WHERE queue = ? GROUP BY status"
-        found = self._database.prepare(InternalSqlText(count)).bind(self._config.queue_name).all().results
+        found = self._database.prepare(RayliteGeneratedSql(count)).bind(self._config.queue_name).all().results
         return {str(one["status"]): one["tasks"] for one in found}
 
     def health_check_sync(self) -> list[dict[str, Any]]:
@@ -282,13 +286,13 @@ class TaskQueue(TaskProcessorAdapter):
     def _run_next_task(self) -> bool:
         """Claim and run one task. Return whether a task was due."""
         take = f"""
-            UPDATE serve_tasks SET status = 'STARTED', attempts = attempts + 1, due = {_NOW_SQL} + ?, result = ?
+            UPDATE serve_tasks SET status = 'STARTED', attempts = attempts + 1, due = {_UNIX_NOW_SQL} + ?, result = ?
             WHERE id = ({_NEXT_DUE_TASK_SQL}) RETURNING id, name, args, attempts
         """
         mine = json.dumps(uuid.uuid4().hex)
         try:
             task = (
-                self._database.prepare(InternalSqlText(take))
+                self._database.prepare(RayliteGeneratedSql(take))
                 .bind(_TASK_LEASE_SECONDS, mine, self._config.queue_name)
                 .first()
             )
@@ -306,7 +310,7 @@ class TaskQueue(TaskProcessorAdapter):
         holder.start()
         try:
             args, kwargs = json.loads(str(task["args"]))
-            handler = self._handlers[str(task["name"])]
+            handler = self._handlers_by_task_name[str(task["name"])]
             result = handler(*args, **kwargs)
             text = json.dumps(asyncio.run(result) if asyncio.iscoroutine(result) else result)
         except BaseException as error:
@@ -324,14 +328,14 @@ class TaskQueue(TaskProcessorAdapter):
         Without this check, the claimed task would not run until its lease expires.
         """
         find = f"""
-            UPDATE serve_tasks SET due = {_NOW_SQL} + ? WHERE queue = ? AND status = 'STARTED' AND result = ?
+            UPDATE serve_tasks SET due = {_UNIX_NOW_SQL} + ? WHERE queue = ? AND status = 'STARTED' AND result = ?
         """
         tell = "SELECT id, name, args, attempts FROM serve_tasks WHERE queue = ? AND status = 'STARTED' AND result = ?"
         of = (self._config.queue_name, mine)
         while not self._stop_event.wait(_POLL_INTERVAL_RANGE_SECONDS[1]):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 self._database.prepare(find).bind(_TASK_LEASE_SECONDS, *of).run()
-                return self._database.prepare(InternalSqlText(tell)).bind(*of).first()
+                return self._database.prepare(RayliteGeneratedSql(tell)).bind(*of).first()
         return None
 
     def _renew_lease(self, task: dict[str, Any], ended: threading.Event) -> None:
@@ -369,7 +373,7 @@ class TaskQueue(TaskProcessorAdapter):
 
     def _record_failure(self, task: dict[str, Any], error: BaseException) -> None:
         text = "".join(traceback.format_exception_only(error)).strip()  # works even if `str(error)` raises
-        is_unknown, config = task["name"] not in self._handlers, self._config
+        is_unknown, config = task["name"] not in self._handlers_by_task_name, self._config
         if not is_unknown and task["attempts"] < self._max_attempts:
             seconds = min(2.0 ** (task["attempts"] - 1), _MAX_TASK_RETRY_DELAY_SECONDS)
             self._store_task_attempt_status(task, "RETRY", json.dumps(text), seconds)
@@ -392,7 +396,7 @@ class TaskQueue(TaskProcessorAdapter):
         mine = "WHERE id = ? AND attempts = ? AND status = 'STARTED'"
         if status == "SUCCESS":
             mine = "WHERE id = ? AND attempts >= ? AND status NOT IN ('SUCCESS', 'REVOKED')"
-        note = f"UPDATE serve_tasks SET status = ?, result = ?, due = {_NOW_SQL} + ? {mine}"
+        note = f"UPDATE serve_tasks SET status = ?, result = ?, due = {_UNIX_NOW_SQL} + ? {mine}"
         of = (task["id"], task["attempts"])
         ended = self._database.prepare(note).bind(status, result, seconds, *of)
         if not queue:
@@ -401,7 +405,7 @@ class TaskQueue(TaskProcessorAdapter):
         tell = f"""
             INSERT INTO serve_tasks (id, queue, name, args, status, due, created)
             SELECT ?, ?, name, json_array(json_array(id, json(?), args), json_object()), 'PENDING',
-            {_NOW_SQL}, {_NOW_SQL}
+            {_UNIX_NOW_SQL}, {_UNIX_NOW_SQL}
             FROM serve_tasks {mine}
         """
         told = self._database.prepare(tell).bind(str(uuid.uuid4()), queue, result, *of)
@@ -409,7 +413,7 @@ class TaskQueue(TaskProcessorAdapter):
 
     def _delete_expired_tasks(self) -> None:
         """Delete the finished tasks whose results have expired."""
-        old = f"status NOT IN ('PENDING', 'STARTED', 'RETRY') AND due < {_NOW_SQL} - ?"
+        old = f"status NOT IN ('PENDING', 'STARTED', 'RETRY') AND due < {_UNIX_NOW_SQL} - ?"
         self._database.prepare(f"DELETE FROM serve_tasks WHERE {old}").bind(
             _FINISHED_TASK_RETENTION_SECONDS
         ).run()

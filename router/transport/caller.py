@@ -18,7 +18,7 @@ from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query, error_from_failure
 from raylite.policies.system import Settings
 from raylite.router import backends
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport.connections import ConnectionPool
 from raylite.router.transport.local_replicas import LocalReplicaReaders
 from raylite.router.transport.replica_requests import ReplicaStartRequester
@@ -57,14 +57,17 @@ class ClientTransport:
     ) -> None:
         self.region, self._actor_client, self._uses_direct_connections = region, peers, streams
         self._route_cache = RouteCache(routing, region, settings.regions)
-        self._routing_table, self._replica_start_requester = routing, ReplicaStartRequester(peers.call)
-        self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trips)
+        self._routing_table_watcher, self._replica_start_requester = (
+            routing,
+            ReplicaStartRequester(peers.call),
+        )
+        self._connection_pool = ConnectionPool(settings, region, peers, self._route_cache.round_trip_samples)
         self._local_replica_readers = LocalReplicaReaders(settings, routing, region, peers.call)
-        self.replica_file = (
+        self.local_replica_file = (
             self._local_replica_readers.get
         )  # bound here, which saves a call in every in-process read
         self._query_cancellation_tasks: set[asyncio.Task[None]] = set()
-        self._owner_pid = os.getpid()
+        self._creating_process_pid = os.getpid()
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return the actor's response."""
@@ -79,7 +82,7 @@ class ClientTransport:
         """Run a query over a blocking socket. Return None if the event loop must run it instead."""
         return self._connection_pool.send_read_blocking(actor, query, seconds)
 
-    def cancel(self, actors: Sequence[str], number: int) -> None:
+    def cancel_query(self, actors: Sequence[str], number: int) -> None:
         """Ask these actors, in the background, to cancel the query whose id is `number`.
 
         An actor that misses the message stops the query at the query's timeout.
@@ -92,7 +95,7 @@ class ClientTransport:
     async def _cancel_query_on_actor(self, actor: str, number: int) -> None:
         with contextlib.suppress(Error):
             await self._actor_client.call(
-                actor, "cancel", number, seconds=limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
+                actor, "cancel_query", number, seconds=limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
             )
 
     async def send_transfer_request(
@@ -119,17 +122,21 @@ class ClientTransport:
         """Return the connection to an actor, and dial it if necessary."""
         return await self._connection_pool.get_or_dial(actor)
 
-    def cached_route(self, name: str) -> Route | None:
+    def cached_route(self, name: str) -> DatabaseRoute | None:
         """Return the cached route, or None if it must be fetched.
 
         Raises:
             NotAllowed: This process was forked, or this transport is closed.
         """
-        if os.getpid() != self._owner_pid:
-            raise NotAllowed(*(USED_AFTER_FORK_ERROR_ARGS if self._owner_pid else CLOSED_HANDLE_ERROR_ARGS))
-        return self._route_cache.ranked_routes.get(name) or self._route_cache.rank_and_cache_route(name)
+        if os.getpid() != self._creating_process_pid:
+            raise NotAllowed(
+                *(USED_AFTER_FORK_ERROR_ARGS if self._creating_process_pid else CLOSED_HANDLE_ERROR_ARGS)
+            )
+        return self._route_cache.ranked_routes_by_database.get(
+            name
+        ) or self._route_cache.rank_and_cache_route(name)
 
-    async def get_route(self, name: str) -> Route:
+    async def get_route(self, name: str) -> DatabaseRoute:
         """Return a database's route, and wake the database if it is hibernating.
 
         Raise the same errors as `cached_route` and `RouteCache.fetch_ranked_route`.
@@ -137,21 +144,21 @@ class ClientTransport:
         self.cached_route(name)
         return await self._route_cache.fetch_ranked_route(name)
 
-    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         """Wait at most `seconds` for a new route of a database that did not respond on the route `failed`."""
-        await self._routing_table.wait_for_route_change(name, seconds, had_route=failed is not None)
+        await self._routing_table_watcher.wait_for_route_change(name, seconds, had_route=failed is not None)
 
     def on_database_reachable_again(self, name: str) -> None:
         """Record that a database has responded to a query after earlier attempts failed."""
-        self._routing_table.on_database_reachable_again(name)
+        self._routing_table_watcher.on_database_reachable_again(name)
 
-    def request_on_demand_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: DatabaseRoute) -> None:
         """Ask the registry, in the background, to start a read replica in `route.on_demand_replica_region`."""
-        self._replica_start_requester.request(name, route)
+        self._replica_start_requester.request_replica_start(name, route)
 
     async def report_unresponsive_primary(self, name: str) -> None:
         """Tell the registry that the database's primary is not responding. Never raises."""
-        await self._routing_table.report_unresponsive_primary(name)
+        await self._routing_table_watcher.report_unresponsive_primary(name)
 
     async def _send_as_ray_call(self, actor: str, payload: WireMessage, seconds: float) -> WireMessage | None:
         """Send a request as a Ray method call instead of over a direct connection.
@@ -159,8 +166,8 @@ class ClientTransport:
         The call goes to the primary or replica, or to the host actor that runs it. Raise the same errors
         as `Transport.send_query`.
         """
-        if not (host := self._actor_client.host_of(actor)):
-            return await backends.ray_backend().send_as_ray_call(actor, payload, seconds)
+        if not (host := self._actor_client.cached_host_of_actor(actor)):
+            return await backends.load_ray_backend().send_as_ray_call(actor, payload, seconds)
         call = route_calls_through_host(self._actor_client.call_top_level_actor, host)
         try:
             encoded: bytes = await call(actor, "ask", encode_wire_message(payload), seconds=seconds)
@@ -172,7 +179,7 @@ class ClientTransport:
 
     async def close(self) -> None:
         """Refuse new queries, deliver pending cancellations, and close all connections."""
-        self._owner_pid = 0
+        self._creating_process_pid = 0
         await asyncio.gather(*self._query_cancellation_tasks)
         await self._replica_start_requester.close()
         await self._connection_pool.close()

@@ -71,7 +71,7 @@ class HostedActorConnection(Connection):
         )
 
 
-class ChannelCache:
+class MultiplexedChannelCache:
     """A client's open channels (multiplexed connections) to hosted primaries and replicas, by actor name.
 
     Beyond `MAX_OPEN_CHANNELS`, it closes the least recently used idle ones.

@@ -12,7 +12,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.connection import Connection, WriteBatcher
-from raylite.actors.stream.group import LocalActor
+from raylite.actors.stream.group import LocalActorConnectionContext
 from raylite.actors.stream.handshake import Endpoint, Identity, tls_from_environment
 from raylite.actors.stream.multiplexed_socket import MultiplexedSocket
 from raylite.actors.stream.server import (
@@ -26,7 +26,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.query import Answer, Query
 from raylite.policies.system import Settings
-from raylite.router.transport.channels import ChannelCache, HostedActorConnection
+from raylite.router.transport.channels import HostedActorConnection, MultiplexedChannelCache
 from raylite.router.transport.latency import RoundTripSamples, ping_until_closed
 
 
@@ -43,17 +43,17 @@ class ConnectionPool:
         self, settings: Settings, region: str, peers: PeerActorClient, round_trips: RoundTripSamples
     ) -> None:
         self._actor_client, self._round_trip_samples = peers, round_trips
-        self._client_identity = Identity(f"driver:{os.getpid()}", region, settings.key)
+        self._client_identity = Identity(f"driver:{os.getpid()}", region, settings.connection_auth_key)
         self._simulated_region_delay = simulated_region_delay(settings)
-        self._tls = tls_from_environment(os.environ)
+        self._tls_contexts = tls_from_environment(os.environ)
         self._dial_tasks: dict[str, asyncio.Task[Connection]] = {}
-        self._dedicated_actor_connections: dict[str, Connection] = {}
+        self._unshared_connections_by_actor: dict[str, Connection] = {}
         self._ping_tasks: set[asyncio.Task[None]] = set()
-        self._blocking_connections: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
-        self._client_as_local_actor = LocalActor(
+        self._blocking_socket_pools_by_actor: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
+        self._client_as_local_actor = LocalActorConnectionContext(
             self._client_identity, reject_all_requests, report_crash_to_event_loop
         )
-        self._multiplexed_channel_cache = ChannelCache(settings.config.transaction_seconds)
+        self._multiplexed_channel_cache = MultiplexedChannelCache(settings.config.transaction_seconds)
 
     @cached_property
     def _host_actor_socket_pool(self) -> MultiplexedSocketPool:
@@ -61,14 +61,14 @@ class ConnectionPool:
             self._client_identity,
             self._actor_client.endpoint,
             WriteBatcher(asyncio.get_running_loop()),
-            tls=self._tls,
+            tls=self._tls_contexts,
             distance=self._simulated_region_delay,
             round_trips=self._round_trip_samples,
         )
 
     def get_if_open(self, actor: str) -> Connection | None:
         """Return the connection to the actor if one is open."""
-        return self._dedicated_actor_connections.get(actor) or self._multiplexed_channel_cache.get(actor)
+        return self._unshared_connections_by_actor.get(actor) or self._multiplexed_channel_cache.get(actor)
 
     async def acquire(self, actor: str, seconds: float) -> Connection:
         """Return the connection to the actor, and dial if necessary. Raise `Unreachable` after `seconds`."""
@@ -102,7 +102,7 @@ class ConnectionPool:
             dial.exception()  # retrieve it, because every waiter may have timed out
 
     async def _dial(self, actor: str) -> Connection:
-        if host := self._actor_client.host_of(actor):
+        if host := self._actor_client.cached_host_of_actor(actor):
             return await self._open_channel_on_shared_socket(
                 actor, await self._host_actor_socket_pool.socket_to_process(host)
             )
@@ -111,7 +111,7 @@ class ConnectionPool:
             return await self._open_channel_on_shared_socket(
                 actor, await self._host_actor_socket_pool.socket_to_endpoint(endpoint)
             )
-        return await self._connect_to_dedicated_actor(actor, endpoint)
+        return await self._connect_over_unshared_socket(actor, endpoint)
 
     async def _open_channel_on_shared_socket(
         self, actor: str, shared_socket: MultiplexedSocket
@@ -124,12 +124,12 @@ class ConnectionPool:
         self._multiplexed_channel_cache.add(actor, connection)
         return connection
 
-    async def _connect_to_dedicated_actor(self, actor: str, endpoint: Endpoint) -> Connection:
+    async def _connect_over_unshared_socket(self, actor: str, endpoint: Endpoint) -> Connection:
         connection = await connect(
             self._client_identity,
             endpoint,
             reject_all_requests,
-            tls=self._tls,
+            tls=self._tls_contexts,
             distance=self._simulated_region_delay,
             connections=self._client_as_local_actor.connections,
         )
@@ -140,7 +140,7 @@ class ConnectionPool:
             raise Unreachable(
                 actor, "the actor accepted the connection but did not respond to a ping"
             ) from error
-        self._blocking_connections[actor], self._dedicated_actor_connections[actor] = (
+        self._blocking_socket_pools_by_actor[actor], self._unshared_connections_by_actor[actor] = (
             (endpoint, deque()),
             connection,
         )
@@ -155,9 +155,9 @@ class ConnectionPool:
         return connection
 
     def _on_connection_closed(self, actor: str, connection: Connection) -> None:
-        if self._dedicated_actor_connections.get(actor) is connection:
-            del self._dedicated_actor_connections[actor]
-            _close_idle_connections(self._blocking_connections.pop(actor)[1])
+        if self._unshared_connections_by_actor.get(actor) is connection:
+            del self._unshared_connections_by_actor[actor]
+            _close_idle_connections(self._blocking_socket_pools_by_actor.pop(actor)[1])
 
     def send_read_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
         """Send a read over a blocking socket, and return the response.
@@ -165,7 +165,7 @@ class ConnectionPool:
         Return None if the event loop must send the read instead: after any failure, or if the event loop has
         no socket of its own to this actor. That socket is required because only its pings detect a dead peer.
         """
-        blocking = self._blocking_connections.get(actor)
+        blocking = self._blocking_socket_pools_by_actor.get(actor)
         if blocking is None:
             return None
         (endpoint, idle), deadline = blocking, boottime() + seconds
@@ -174,7 +174,7 @@ class ConnectionPool:
                 connection = idle.pop()
             except IndexError:
                 connection = BlockingConnection(
-                    self._client_identity, endpoint, self._tls, self._simulated_region_delay, seconds
+                    self._client_identity, endpoint, self._tls_contexts, self._simulated_region_delay, seconds
                 )
             answer = connection.request(query, max(0.001, deadline - boottime()))
         except Error:  # the caller retries on the event loop, which handles failures
@@ -183,7 +183,7 @@ class ConnectionPool:
         idle.append(connection)
         if (
             len(idle) > limits.MAX_IDLE_BLOCKING_SOCKETS
-            or self._blocking_connections.get(actor) is not blocking
+            or self._blocking_socket_pools_by_actor.get(actor) is not blocking
         ):
             _close_idle_connections(idle)
         return answer if isinstance(answer, Answer) else None
@@ -198,7 +198,7 @@ class ConnectionPool:
         await asyncio.gather(*dials, return_exceptions=True)
         await self._host_actor_socket_pool.stop()
         await self._client_as_local_actor.connections.stop()
-        for _, idle in self._blocking_connections.values():
+        for _, idle in self._blocking_socket_pools_by_actor.values():
             _close_idle_connections(idle)
 
 

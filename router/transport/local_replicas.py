@@ -13,10 +13,10 @@ from raylite.actors.ports.client import ReplicaFileReader
 from raylite.actors.ports.rpc import ActorMethodCaller
 from raylite.policies import limits
 from raylite.policies.catalogue import ActorPlacement
-from raylite.policies.lru import SqlCache
+from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.system import Settings, primary_or_replica_directory
 from raylite.router import backends
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport.read_reports import InProcessReadReporter
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
@@ -37,7 +37,7 @@ class _CachedReplicaLookup:
             database from hibernating.
     """
 
-    actor: str
+    replica_actor_name: str
     reader: ReplicaFileReader | None
     not_found_cached_until: float
     last_read_sent_to_actor_at: float
@@ -52,14 +52,14 @@ class LocalReplicaReaders:
     def __init__(
         self, settings: Settings, routing: RoutingTableWatcher, region: str, call: ActorMethodCaller
     ) -> None:
-        self._settings, self._routing_table, self._region = settings, routing, region
-        self._replica_lookups_by_database_id: SqlCache[_CachedReplicaLookup] = SqlCache(
-            _MAX_CACHED_REPLICA_LOOKUPS
+        self._settings, self._routing_table_watcher, self._client_region = settings, routing, region
+        self._replica_lookups_by_database_id: BoundedStringKeyCache[_CachedReplicaLookup] = (
+            BoundedStringKeyCache(_MAX_CACHED_REPLICA_LOOKUPS)
         )
         self._idle_timer_reset_interval_seconds = settings.hibernate_seconds / 4 or math.inf
         self._read_count_reporter = InProcessReadReporter(call)
 
-    def get(self, route: Route) -> ReplicaFileReader | None:
+    def get(self, route: DatabaseRoute) -> ReplicaFileReader | None:
         """Return a reader for the file of the route's nearest replica, or None if it cannot be read locally.
 
         A miss is cached for `IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS`.
@@ -69,7 +69,7 @@ class LocalReplicaReaders:
         """
         if route.nearest_actor_shares_process:
             return None
-        actor, now, cached = (
+        replica_actor_name, now, cached = (
             route.actors_nearest_first[0],
             boottime(),
             self._replica_lookups_by_database_id.get(route.database_id),
@@ -80,35 +80,38 @@ class LocalReplicaReaders:
         ):
             cached.last_read_sent_to_actor_at = now
             return None
-        if cached is not None and cached.actor == actor:
+        if cached is not None and cached.replica_actor_name == replica_actor_name:
             if cached.reader is not None and cached.reader.is_alive:
                 if cached.reader not in self._read_count_reporter.tracked_replica_readers:
-                    self._read_count_reporter.track_replica_reader(cached.reader, actor, route.database_id)
+                    self._read_count_reporter.track_replica_reader(
+                        cached.reader, replica_actor_name, route.database_id
+                    )
                 return cached.reader
             if now < cached.not_found_cached_until:
                 return None
         reader, called_at = (
-            self._open_replica_if_local(route.database_id, actor),
+            self._open_replica_if_local(route.database_id, replica_actor_name),
             cached.last_read_sent_to_actor_at if cached else now,
         )
         self._replica_lookups_by_database_id.put(
             route.database_id,
             _CachedReplicaLookup(
-                actor, reader, now + limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS, called_at
+                replica_actor_name, reader, now + limits.IN_PROCESS_READ_HEARTBEAT_TIMEOUT_SECONDS, called_at
             ),
         )
         if reader is not None:
-            self._read_count_reporter.track_replica_reader(reader, actor, route.database_id)
+            self._read_count_reporter.track_replica_reader(reader, replica_actor_name, route.database_id)
         return reader
 
-    def _open_replica_if_local(self, database_id: str, actor: str) -> ReplicaFileReader | None:
+    def _open_replica_if_local(self, database_id: str, replica_actor_name: str) -> ReplicaFileReader | None:
         """Open the replica if it is in this region and its directory is on this node."""
-        settings, entry = self._settings, self._routing_table.cached_route(database_id)
-        if entry is None or ActorPlacement(actor, self._region) not in entry.replicas:
+        settings, entry = self._settings, self._routing_table_watcher.cached_route(database_id)
+        if entry is None or ActorPlacement(replica_actor_name, self._client_region) not in entry.replicas:
             return None
-        directory = primary_or_replica_directory(database_id, f"replica-{self._region}")
+        directory = primary_or_replica_directory(database_id, f"replica-{self._client_region}")
         return backends.open_local_replica(
-            node_data_directory(settings.data_dir, settings.virtual) / directory, settings.config
+            node_data_directory(settings.data_dir, settings.simulated_region_names) / directory,
+            settings.config,
         )
 
     async def close(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raylite.policies.catalogue import ActorPlacement
-from raylite.policies.lru import SqlCache
+from raylite.policies.lru import BoundedStringKeyCache
 
 MAX_REGISTRY_LOOKUP_BURST: Final = 8
 """The capacity of the token bucket that limits the registry lookups caused by one failing host or actor."""
@@ -25,15 +25,19 @@ class RegistryLookupBudget:
     """
 
     def __init__(self) -> None:
-        self._token_bucket_full_at_by_process: SqlCache[float] = SqlCache(_MAX_TRACKED_PRIMARY_PROCESSES)
-        self._reported_unresponsive_at_by_process: SqlCache[float] = SqlCache(_MAX_TRACKED_PRIMARY_PROCESSES)
+        self._token_bucket_full_at_by_process: BoundedStringKeyCache[float] = BoundedStringKeyCache(
+            _MAX_TRACKED_PRIMARY_PROCESSES
+        )
+        self._reported_unresponsive_at_by_process: BoundedStringKeyCache[float] = BoundedStringKeyCache(
+            _MAX_TRACKED_PRIMARY_PROCESSES
+        )
 
     def try_take_token(self, primary: ActorPlacement, now: float) -> bool:
         """Take a token for one registry lookup from the bucket of the primary's process.
 
         Return False if it is empty.
         """
-        process = primary.host or primary.actor
+        process = primary.host_actor or primary.actor
         full_at = (
             max(now, self._token_bucket_full_at_by_process.get(process, now))
             + 1 / REGISTRY_LOOKUPS_PER_SECOND
@@ -43,9 +47,9 @@ class RegistryLookupBudget:
         self._token_bucket_full_at_by_process.put(process, full_at)
         return True
 
-    def refund_token(self, primary: ActorPlacement) -> None:
+    def refund_rate_limit_token(self, primary: ActorPlacement) -> None:
         """Put a lookup's token back into the bucket, because the database responded after that lookup."""
-        if (process := primary.host or primary.actor) in self._token_bucket_full_at_by_process:
+        if (process := primary.host_actor or primary.actor) in self._token_bucket_full_at_by_process:
             self._token_bucket_full_at_by_process[process] -= 1 / REGISTRY_LOOKUPS_PER_SECOND
 
     def admit_unresponsive_primary_report(self, primary: ActorPlacement, now: float) -> bool:
@@ -53,7 +57,7 @@ class RegistryLookupBudget:
 
         Reports are rate-limited per process, so one report covers all databases of a host actor.
         """
-        process = primary.host or primary.actor
+        process = primary.host_actor or primary.actor
         if (
             now
             - self._reported_unresponsive_at_by_process.get(process, -UNRESPONSIVE_REPORT_INTERVAL_SECONDS)

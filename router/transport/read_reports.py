@@ -23,7 +23,7 @@ class InProcessReadReporter:
     """
 
     def __init__(self, call: ActorMethodCaller) -> None:
-        self._call_actor, self._loop = call, asyncio.get_running_loop()
+        self._call_actor_method, self._loop = call, asyncio.get_running_loop()
         self.tracked_replica_readers: dict[ReplicaFileReader, tuple[str, str]] = {}
         self._report_tasks_by_reader: dict[ReplicaFileReader, asyncio.Task[None]] = {}
         self._closing_event = asyncio.Event()
@@ -66,8 +66,12 @@ class InProcessReadReporter:
         )
         if counts.queries:
             with contextlib.suppress(Error):
-                await self._call_actor(
-                    actor, "count_reads", database_id, counts, seconds=limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
+                await self._call_actor_method(
+                    actor,
+                    "record_client_side_reads",
+                    database_id,
+                    counts,
+                    seconds=limits.CONNECTION_CLOSE_TIMEOUT_SECONDS,
                 )
         return counts.queries > 0
 

@@ -11,11 +11,11 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.rpc import ActorMethodCaller
 from raylite.policies.catalogue import RouteEntry
 from raylite.policies.errors import Error
-from raylite.policies.lru import SqlCache
+from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.regions import Regions
 from raylite.policies.routes import MAX_CACHED_ROUTES_PER_CLIENT, replicas_and_primary
 from raylite.policies.system import REGISTRY_ACTOR_NAME
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 
 MAX_REPLICA_STARTS_IN_FLIGHT: Final = 16
 """The maximum number of concurrent requests to start on-demand replicas.
@@ -54,12 +54,14 @@ class ReplicaStartRequester:
     """
 
     def __init__(self, call: ActorMethodCaller) -> None:
-        self._call_actor, self._loop = call, asyncio.get_running_loop()
-        self._next_request_at_by_replica: SqlCache[float] = SqlCache(MAX_CACHED_ROUTES_PER_CLIENT)
+        self._call_actor_method, self._loop = call, asyncio.get_running_loop()
+        self._next_request_at_by_replica: BoundedStringKeyCache[float] = BoundedStringKeyCache(
+            MAX_CACHED_ROUTES_PER_CLIENT
+        )
         self._request_tasks_by_replica: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
 
-    def request(self, name: str, route: Route) -> None:
+    def request_replica_start(self, name: str, route: DatabaseRoute) -> None:
         """Ask the registry, in the background, to start a read replica in `route.on_demand_replica_region`.
 
         `name` is the database's name. Any thread may call this.
@@ -88,7 +90,7 @@ class ReplicaStartRequester:
 
     async def _ask_registry_to_start_replica(self, name: str, region: str) -> None:
         with contextlib.suppress(Error):
-            await self._call_actor(REGISTRY_ACTOR_NAME, "open_replica", name, region)
+            await self._call_actor_method(REGISTRY_ACTOR_NAME, "start_replica_in_region", name, region)
 
     async def close(self) -> None:
         """Cancel the requests in flight."""

@@ -11,7 +11,7 @@ from raylite.policies.freshness import ActorHealth
 from raylite.policies.regions import Regions
 from raylite.policies.routes import actor_health_until_first_report, replicas_and_primary
 from raylite.policies.routing import Candidate
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport.latency import RoundTripSamples
 from raylite.router.transport.replica_requests import on_demand_replica_region
 from raylite.router.transport.routing_table import RoutingTableWatcher
@@ -23,29 +23,36 @@ class RouteCache:
     A route is ranked on first use, and again after its record, the policy or a round trip has changed.
 
     Attributes:
-        ranked_routes: The ranked routes by database name. Any thread may look one up, and call `rank_and_cache_route`
-            if it is missing.
+        ranked_routes_by_database: The ranked routes by database name. Any thread may look one up, and call
+            `rank_and_cache_route` if it is missing.
     """
 
     def __init__(self, routing: RoutingTableWatcher, region: str, regions: Regions) -> None:
-        self._routing_table, self._client_region, self._region_distances = routing, region, regions
-        self.ranked_routes: dict[str, Route] = {}
+        self._routing_table_watcher, self._client_region, self._inter_region_latencies = (
+            routing,
+            region,
+            regions,
+        )
+        self.ranked_routes_by_database: dict[str, DatabaseRoute] = {}
         self._invalidation_count = 0
         self._cached_round_trips_ms: list[Mapping[str, float]] = []
-        self.round_trips = RoundTripSamples(self._on_round_trip_change)
+        self.round_trip_samples = RoundTripSamples(self._on_round_trip_change)
         routing.route_change_listeners.append(self._invalidate)
 
-    def rank_and_cache_route(self, name: str) -> Route | None:
+    def rank_and_cache_route(self, name: str) -> DatabaseRoute | None:
         """Rank a database's primary and replicas with the routing policy, and cache and return the resulting route.
 
         Return None if no route is known, or if the registry and the routing actor disagree about it. Any thread may
         call this.
         """
-        changes, record = self._invalidation_count, self._routing_table.route_records_by_name.get(name)
+        changes, record = (
+            self._invalidation_count,
+            self._routing_table_watcher.route_records_by_name.get(name),
+        )
         if record is None or record.routing_actor_contradicts_registry or (entry := record.route) is None:
             return None
         record.is_recently_used = True
-        ranked = self.ranked_routes
+        ranked = self.ranked_routes_by_database
         route = ranked[name] = self._build_ranked_route(entry, record.health_by_actor)
         if (
             changes != self._invalidation_count
@@ -53,33 +60,35 @@ class RouteCache:
             ranked.pop(name, None)
         return route
 
-    async def fetch_ranked_route(self, name: str) -> Route:
+    async def fetch_ranked_route(self, name: str) -> DatabaseRoute:
         """Return a database's ranked route, and wake the database if it is hibernating.
 
         Raise the same errors as `RoutingTableWatcher.get_route`.
         """
-        entry = await self._routing_table.get_route(name)
+        entry = await self._routing_table_watcher.get_route(name)
         return (
-            self.ranked_routes.get(name)
+            self.ranked_routes_by_database.get(name)
             or self.rank_and_cache_route(name)
             or self._build_ranked_route(entry, {})
         )
 
-    def _build_ranked_route(self, entry: RouteEntry, health: Mapping[str, ActorHealth]) -> Route:
-        routing, shortest_ms_by_actor = self._routing_table, self._cached_round_trips_ms
+    def _build_ranked_route(self, entry: RouteEntry, health: Mapping[str, ActorHealth]) -> DatabaseRoute:
+        routing, shortest_ms_by_actor = self._routing_table_watcher, self._cached_round_trips_ms
         if not shortest_ms_by_actor:
-            shortest_ms_by_actor.append(self.round_trips.shortest_ms_by_actor())
+            shortest_ms_by_actor.append(self.round_trip_samples.shortest_ms_by_actor())
         copies = build_routing_candidates(entry, health, shortest_ms_by_actor[0], routing.unresponsive_hosts)
-        route = Route.from_candidates(
-            entry.database_id, entry.primary.actor, copies, routing.policy, self._client_region
+        route = DatabaseRoute.from_candidate_actors(
+            entry.database_id, entry.primary.actor, copies, routing.routing_policy, self._client_region
         )
         return msgspec.structs.replace(
             route,
             nearest_actor_shares_process=any(
-                one.host for one in replicas_and_primary(entry) if one.actor == route.actors_nearest_first[0]
+                one.host_actor
+                for one in replicas_and_primary(entry)
+                if one.actor == route.actors_nearest_first[0]
             ),
             on_demand_replica_region=on_demand_replica_region(
-                entry, self._client_region, self._region_distances
+                entry, self._client_region, self._inter_region_latencies
             ),
         )
 
@@ -90,9 +99,9 @@ class RouteCache:
     def _invalidate(self, name: str | None) -> None:
         self._invalidation_count += 1
         if name is None:
-            self.ranked_routes = {}
+            self.ranked_routes_by_database = {}
         else:
-            self.ranked_routes.pop(name, None)
+            self.ranked_routes_by_database.pop(name, None)
 
 
 def build_routing_candidates(
@@ -108,8 +117,8 @@ def build_routing_candidates(
 
     def candidate(one: ActorPlacement) -> Candidate:
         known = health.get(one.actor) or actor_health_until_first_report(entry, one)
-        measured = round_trips_ms.get(one.host, round_trips_ms.get(one.actor))
-        alive = known.alive and one.host not in silent_hosts
+        measured = round_trips_ms.get(one.host_actor, round_trips_ms.get(one.actor))
+        alive = known.alive and one.host_actor not in silent_hosts
         return Candidate(one.actor, one.region, measured, known.lag_ms, alive, one == entry.primary)
 
     return tuple(candidate(one) for one in replicas_and_primary(entry))

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import Final
 
-from raylite.actors.ports.actors import RoutingMethods
+from raylite.actors.ports.actors import RoutingActorMethods
 from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.errors import Error
@@ -31,7 +31,7 @@ class RouteSubscription:
     def __init__(
         self, call: ActorMethodCaller, names: Collection[str], apply: Callable[[RouteChanges], None]
     ) -> None:
-        self._call_actor, self._database_names, self._on_route_changes = call, names, apply
+        self._call_actor_method, self._subscribed_database_names, self._on_route_changes = call, names, apply
         self._subscription_id, self._routing_table_version, self._update_sequence_number = "", 0, 0
         self._unsent_subscription_changes: dict[str, None] = {}
         self._database_names_changed_event = asyncio.Event()
@@ -43,16 +43,16 @@ class RouteSubscription:
             self._unsent_subscription_changes[name] = None
             self._database_names_changed_event.set()
             if len(self._unsent_subscription_changes) > 2 * len(
-                self._database_names
+                self._subscribed_database_names
             ):  # the routing actor is down: start again when it is back
                 self._subscription_id, self._unsent_subscription_changes = "", {}
 
-    async def poll(self) -> None:
+    async def poll_route_changes_forever(self) -> None:
         """Long-poll the routing actor for route changes, and apply them. Run until cancelled."""
         while True:
             routing = make_actor_proxy(
-                RoutingMethods,
-                self._call_actor,
+                RoutingActorMethods,
+                self._call_actor_method,
                 ROUTING_ACTOR_NAME,
                 limits.ROUTE_LONG_POLL_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
             )
@@ -65,10 +65,10 @@ class RouteSubscription:
             if changes.subscription_id != self._subscription_id:
                 self._subscription_id, self._unsent_subscription_changes = (
                     changes.subscription_id,
-                    dict.fromkeys(self._database_names),
+                    dict.fromkeys(self._subscribed_database_names),
                 )
                 self._database_names_changed_event.set()
-            self._routing_table_version, self.is_connected = changes.version, True
+            self._routing_table_version, self.is_connected = changes.response_sequence_number, True
             self._on_route_changes(changes)
             await asyncio.sleep(PAUSE_BETWEEN_POLLS_SECONDS)
 
@@ -81,13 +81,13 @@ class RouteSubscription:
             batch, self._unsent_subscription_changes = self._unsent_subscription_changes, {}
             if not batch:
                 continue
-            add = [name for name in batch if name in self._database_names]
-            remove = [name for name in batch if name not in self._database_names]
+            add = [name for name in batch if name in self._subscribed_database_names]
+            remove = [name for name in batch if name not in self._subscribed_database_names]
             self._update_sequence_number += 1
             try:
-                await make_actor_proxy(RoutingMethods, self._call_actor, ROUTING_ACTOR_NAME).subscribe(
-                    self._subscription_id, self._update_sequence_number, add, remove
-                )
+                await make_actor_proxy(
+                    RoutingActorMethods, self._call_actor_method, ROUTING_ACTOR_NAME
+                ).update_route_subscription(self._subscription_id, self._update_sequence_number, add, remove)
             except Error:
                 for name in batch:
                     self.on_database_added_or_removed(name)

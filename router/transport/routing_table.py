@@ -42,7 +42,7 @@ MAX_REGISTRY_LOOKUPS_IN_FLIGHT: Final = 32
 """Maximum number of route lookups (`Registry.wake`) that one client has in flight."""
 
 
-class RouteRecord:
+class CachedRouteState:
     """A client's routing state for one database.
 
     Routes come from two sources: lookups in the registry, and updates from the routing actor.
@@ -85,7 +85,7 @@ class RoutingTableWatcher:
 
     Attributes:
         route_records_by_name: The records by database name. Any thread may look one up.
-        policy: The routing policy.
+        routing_policy: The routing policy.
         unresponsive_hosts: The host actors that do not respond to the routing actor.
         route_change_listeners: Called with a database's name after its record has changed, and with None
             after a change that affects all databases.
@@ -93,29 +93,29 @@ class RoutingTableWatcher:
 
     def __init__(self, settings: Settings, peers: PeerActorClient) -> None:
         self._settings, self._actor_client, self._loop = settings, peers, asyncio.get_running_loop()
-        self.route_records_by_name: dict[str, RouteRecord] = {}
-        self.policy: RoutingPolicy = Nearest(settings.regions)
+        self.route_records_by_name: dict[str, CachedRouteState] = {}
+        self.routing_policy: RoutingPolicy = Nearest(settings.regions)
         self.unresponsive_hosts: frozenset[str] = frozenset()
         self.route_change_listeners: list[Callable[[str | None], None]] = []
         self._pickled_routing_policy = b""
-        self._records_by_database_id: dict[str, RouteRecord] = {}
+        self._records_by_database_id: dict[str, CachedRouteState] = {}
         self._recently_used_databases: deque[str] = deque()
-        self._eviction_candidates: deque[str] = deque()
+        self._route_eviction_candidates: deque[str] = deque()
         self._route_conflict_check_due_by_name: OrderedDict[str, float] = OrderedDict()
         self._route_conflict_event = asyncio.Event()
-        self._registry_lookup_budget, self._lookup_semaphore = (
+        self._registry_lookup_budget, self._registry_lookup_semaphore = (
             RegistryLookupBudget(),
             asyncio.Semaphore(MAX_REGISTRY_LOOKUPS_IN_FLIGHT),
         )
         self._dead_replica_files_closed_at = -math.inf
-        self._subscription = RouteSubscription(
+        self._route_change_subscription = RouteSubscription(
             peers.call, self.route_records_by_name.keys(), self._apply_route_changes
         )
         self._background_tasks: dict[asyncio.Task[Any], None] = {
             self._loop.create_task(work): None
             for work in (
-                self._subscription.poll(),
-                self._subscription.send_subscription_updates(),
+                self._route_change_subscription.poll_route_changes_forever(),
+                self._route_change_subscription.send_subscription_updates(),
                 self._resolve_route_conflicts(),
             )
         }
@@ -123,7 +123,7 @@ class RoutingTableWatcher:
     @property
     def is_receiving_route_changes(self) -> bool:
         """Whether the last poll of the routing actor succeeded."""
-        return self._subscription.is_connected
+        return self._route_change_subscription.is_connected
 
     def cached_route(self, name: str) -> RouteEntry | None:
         """Return the cached route for a database id or name.
@@ -173,7 +173,7 @@ class RoutingTableWatcher:
         """Record that a database has responded again, so that its next failure causes a registry lookup at once."""
         record = self.route_records_by_name.get(name)
         if record is not None and record.failed_primary is not None:
-            self._registry_lookup_budget.refund_token(record.failed_primary)
+            self._registry_lookup_budget.refund_rate_limit_token(record.failed_primary)
             record.failed_primary, record.next_registry_recheck_at = None, -math.inf
 
     async def report_unresponsive_primary(self, name: str) -> None:
@@ -195,13 +195,13 @@ class RoutingTableWatcher:
 
     # Records
 
-    def _get_or_create_route_record(self, name: str) -> RouteRecord:
+    def _get_or_create_route_record(self, name: str) -> CachedRouteState:
         record = self.route_records_by_name.get(name)
         if record is None:
             self._evict_route_if_cache_full()
-            record = self.route_records_by_name[name] = RouteRecord()
+            record = self.route_records_by_name[name] = CachedRouteState()
             self._recently_used_databases.append(name)
-            self._subscription.on_database_added_or_removed(name)
+            self._route_change_subscription.on_database_added_or_removed(name)
         record.is_recently_used = True
         return record
 
@@ -213,23 +213,23 @@ class RoutingTableWatcher:
         """
         while True:
             while len(self._recently_used_databases) >= MAX_CACHED_ROUTES_PER_CLIENT // 2:
-                self._eviction_candidates.append(name := self._recently_used_databases.popleft())
+                self._route_eviction_candidates.append(name := self._recently_used_databases.popleft())
                 self.route_records_by_name[name].is_recently_used = False
                 self._notify_route_change_listeners(
                     name
                 )  # the next query ranks the route again, and so marks it as used
             if len(self.route_records_by_name) < MAX_CACHED_ROUTES_PER_CLIENT:
                 return
-            record = self.route_records_by_name[name := self._eviction_candidates.popleft()]
+            record = self.route_records_by_name[name := self._route_eviction_candidates.popleft()]
             if record.is_recently_used:
                 self._recently_used_databases.append(name)
                 continue
             self._set_route(name, record, None)
             del self.route_records_by_name[name]
             self._route_conflict_check_due_by_name.pop(name, None)
-            self._subscription.on_database_added_or_removed(name)
+            self._route_change_subscription.on_database_added_or_removed(name)
 
-    def _set_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
+    def _set_route(self, name: str, record: CachedRouteState, route: RouteEntry | None) -> None:
         if route != record.route:
             if (
                 record.route is not None
@@ -245,20 +245,20 @@ class RoutingTableWatcher:
 
     def _remember_host_actors_of_route(self, route: RouteEntry) -> None:
         for copy in replicas_and_primary(route):
-            self._actor_client.cache_host_of_actor(copy.actor, copy.host)
+            self._actor_client.cache_host_of_actor(copy.actor, copy.host_actor)
 
     def _notify_route_change_listeners(self, name: str | None) -> None:
         for listener in self.route_change_listeners:
             listener(name)
 
-    def _next_route_change_future(self, record: RouteRecord) -> asyncio.Future[None]:
+    def _next_route_change_future(self, record: CachedRouteState) -> asyncio.Future[None]:
         if record.route_change_future is None:
             record.route_change_future = self._loop.create_future()
         return record.route_change_future
 
     # The registry
 
-    async def _wait_for_initial_route(self, name: str, record: RouteRecord) -> RouteEntry:
+    async def _wait_for_initial_route(self, name: str, record: CachedRouteState) -> RouteEntry:
         """Wait for a database's initial route, from the registry or the routing actor, whichever responds first."""
         lookup = self._start_or_join_registry_lookup(name, record)
         while record.route is None and not lookup.done():
@@ -274,7 +274,9 @@ class RoutingTableWatcher:
             )
         return record.route or lookup.result()
 
-    def _recheck_route_with_registry(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry] | None:
+    def _recheck_route_with_registry(
+        self, name: str, record: CachedRouteState
+    ) -> asyncio.Task[RouteEntry] | None:
         """Start a registry lookup for a cached route that may be stale, and return the lookup's task.
 
         Return None if no route is cached, a lookup is already running, or the rate limit forbids one.
@@ -290,7 +292,7 @@ class RoutingTableWatcher:
         )
         return self._start_or_join_registry_lookup(name, record)
 
-    def _start_or_join_registry_lookup(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry]:
+    def _start_or_join_registry_lookup(self, name: str, record: CachedRouteState) -> asyncio.Task[RouteEntry]:
         """Return the task that looks up a database's route in the registry, and start it if none is running.
 
         All queries for the database share the task, and it continues if a query stops waiting.
@@ -302,15 +304,20 @@ class RoutingTableWatcher:
                 task.exception()  # every waiter may have left
 
         if record.registry_lookup_task is None:
-            record.registry_lookup_task = self._loop.create_task(self._wake_database(name, record))
+            record.registry_lookup_task = self._loop.create_task(
+                self._wake_database_and_fetch_route(name, record)
+            )
             self._background_tasks[record.registry_lookup_task] = None
             record.registry_lookup_task.add_done_callback(ended)
         return record.registry_lookup_task
 
-    async def _wake_database(self, name: str, record: RouteRecord) -> RouteEntry:
+    async def _wake_database_and_fetch_route(self, name: str, record: CachedRouteState) -> RouteEntry:
         try:
-            async with asyncio.timeout(2 * limits.ACTOR_CALL_TIMEOUT_SECONDS), self._lookup_semaphore:
-                entry = await self._actor_client.registry().wake(name)
+            async with (
+                asyncio.timeout(2 * limits.ACTOR_CALL_TIMEOUT_SECONDS),
+                self._registry_lookup_semaphore,
+            ):
+                entry = await self._actor_client.registry_proxy().wake(name)
         except TimeoutError:
             raise Unreachable(
                 "the registry", "timed out waiting for the lookups of other databases"
@@ -333,7 +340,7 @@ class RoutingTableWatcher:
         _wake_route_change_waiters(record)  # a database that has woken in the same place has the same route
         return entry.route
 
-    def _apply_registry_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
+    def _apply_registry_route(self, name: str, record: CachedRouteState, route: RouteEntry | None) -> None:
         """Cache the route that the registry returned for a database, or None if the database has no route.
 
         If the routing actor last sent a different route, either may be stale, so schedule another lookup.
@@ -354,9 +361,14 @@ class RoutingTableWatcher:
     # The routing actor
 
     def _apply_route_changes(self, changes: RouteChanges) -> None:
-        if changes.pickled_policy is not None and changes.pickled_policy != self._pickled_routing_policy:
-            self._pickled_routing_policy = changes.pickled_policy
-            self.policy = _load_routing_policy(changes.pickled_policy) or Nearest(self._settings.regions)
+        if (
+            changes.pickled_routing_policy is not None
+            and changes.pickled_routing_policy != self._pickled_routing_policy
+        ):
+            self._pickled_routing_policy = changes.pickled_routing_policy
+            self.routing_policy = _load_routing_policy(changes.pickled_routing_policy) or Nearest(
+                self._settings.regions
+            )
             self._notify_route_change_listeners(None)
         if changes.unresponsive_hosts != self.unresponsive_hosts:
             self.unresponsive_hosts = changes.unresponsive_hosts
@@ -407,11 +419,11 @@ class RoutingTableWatcher:
                 del self._route_conflict_check_due_by_name[name]
                 await self._resolve_route_conflict(name, self.route_records_by_name[name])
 
-    async def _resolve_route_conflict(self, name: str, record: RouteRecord) -> None:
+    async def _resolve_route_conflict(self, name: str, record: CachedRouteState) -> None:
         before, route = (record.registry_responded_at, record.routing_actor_update_count), None
         try:
             with contextlib.suppress(DatabaseNotFound):
-                entry = await self._actor_client.registry().lookup(name)
+                entry = await self._actor_client.registry_proxy().lookup(name)
                 route = _route_from_catalog_entry(entry) if entry.name == name else None
         except Error:  # keep using the registry's last response
             record.routing_actor_contradicts_registry = False
@@ -427,7 +439,7 @@ class RoutingTableWatcher:
             self._route_conflict_check_due_by_name.pop(name, None)
 
 
-def _may_be_stale_route(published: RouteEntry | None, record: RouteRecord, now: float) -> bool:
+def _may_be_stale_route(published: RouteEntry | None, record: CachedRouteState, now: float) -> bool:
     """Return whether a route from the routing actor may be older than the one that came from the registry."""
     route = record.route
     if route is None or published == route:
@@ -443,7 +455,7 @@ def _route_from_catalog_entry(entry: DatabaseEntry) -> RouteEntry | None:
     return None if entry.is_hibernating or entry.members is None else entry.route
 
 
-def _wake_route_change_waiters(record: RouteRecord) -> None:
+def _wake_route_change_waiters(record: CachedRouteState) -> None:
     if record.route_change_future is not None:
         record.route_change_future.set_result(None)
         record.route_change_future = None

@@ -169,5 +169,7 @@ async def _compared(name: str) -> list[str]:
     if len({one.digest for one in found}) > 1:
         wrong.append(f"copies differ at {bookmarks}")
     entry: DatabaseEntry = await ray_calls.call("registry", "lookup", name)
-    verified: Verified = await ray_calls.call(actors[0], "verify", entry.database_id, seconds=HEAL_SECONDS)
+    verified: Verified = await ray_calls.call(
+        actors[0], "verify_cold_storage_restore", entry.database_id, seconds=HEAL_SECONDS
+    )
     return wrong + [f"cold storage: {one}" for one in verified.problems]

@@ -45,7 +45,7 @@ def flip_journal(folder: Path, chance: random.Random) -> str:
     found = list_segment_numbers(files, folder)
     for number in found:
         scanned = scan_segment(files, folder, number, None)
-        certain = scanned.synced_offset if number == found[-1] else scanned.valid_end_offset
+        certain = scanned.fsynced_offset if number == found[-1] else scanned.valid_end_offset
         places.append((segment_path(folder, number), certain))
     total = sum(certain for _, certain in places)
     if not total:

@@ -207,7 +207,7 @@ class Faults:
     async def _move(self, chance: random.Random) -> None:
         """Start a move to a dedicated actor or back. The next faults meet it halfway."""
         with contextlib.suppress(raylite.Error):
-            is_hosted = await ray_calls.call("registry", "locate", self._setting.primary)
+            is_hosted = await ray_calls.call("registry", "locate_host_of_actor", self._setting.primary)
             placement = "dedicated" if is_hosted else "shared"
             await ray_calls.call("registry", "set_placement", self._setting.database, placement)
             self._did(f"move to {placement}", self._setting.database)
@@ -290,10 +290,13 @@ class Faults:
             self._flipped = asyncio.create_task(self._flip_back(path, *place, seconds))
 
     async def _flip_back(self, path: Path, offset: int, bit: int, seconds: float) -> None:
-        """`verify` may call the object damaged meanwhile; what it says is whole must be what the database is."""
+        """Verification may call the object damaged meanwhile; what it says is whole must be what the database is."""
         with contextlib.suppress(raylite.Error):
             verified: Verified = await ray_calls.call(
-                self._setting.primary, "verify", self._setting.database_id, seconds=seconds
+                self._setting.primary,
+                "verify_cold_storage_restore",
+                self._setting.database_id,
+                seconds=seconds,
             )
             wrong = [one for one in verified.problems if not one.startswith("corrupt data in")]
             self.wrong += [f"a flipped bit in {path} was believed: {one}" for one in wrong]
@@ -317,7 +320,7 @@ async def _processes(actors: Sequence[str]) -> tuple[str, ...]:
     async def process(actor: str) -> str:
         with contextlib.suppress(raylite.Error):
             if is_primary_or_replica(actor):
-                return await ray_calls.call("registry", "locate", actor, seconds=1) or actor
+                return await ray_calls.call("registry", "locate_host_of_actor", actor, seconds=1) or actor
         return actor
 
     return tuple(await asyncio.gather(*map(process, actors)))

@@ -20,7 +20,7 @@ def cold_rows(data_dir):
         with tempfile.TemporaryDirectory() as folder:
             archive = Archive(store, database_id)
             file = Path(folder) / "restored.db"
-            restore(archive, archive.inspect().newest_restore_point.bookmark, RealFileSystem(), file)
+            restore(archive, archive.read_state().newest_restore_point.bookmark, RealFileSystem(), file)
             with closing(sqlite3.connect(file)) as connection:
                 return connection.execute(sql).fetchall()
 

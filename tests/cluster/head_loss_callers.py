@@ -77,7 +77,9 @@ def late_writer(trigger):
 def main(address, temp_dir, path, trigger, port):
     ray.init(address, _temp_dir=temp_dir, log_to_driver=False)
     (url,) = background.run(
-        gateway.ensure_gateways_running(GatewayOptions("127.0.0.1", int(port), "", insecure=True))
+        gateway.ensure_gateways_running(
+            GatewayOptions("127.0.0.1", int(port), "", allows_unauthenticated=True)
+        )
     )
     url += "/client/v4/accounts/raylite/d1/database/dedicated/query"
     dedicated, hosted = raylite.connect("dedicated"), raylite.connect("hosted")

@@ -18,7 +18,7 @@ from ray.util import get_node_ip_address
 
 from raylite.actors.cluster import ray_node
 from raylite.actors.cluster.system import RAY_OBJECT_STORE_BYTES, is_listening
-from raylite.router.cli.lifecycle.cluster import free_ports
+from raylite.router.cli.lifecycle.cluster import find_free_ports
 
 ROOT = Path(__file__).parents[2]
 START_SECONDS = 120
@@ -45,7 +45,7 @@ class RayProcesses:
 
     def __init__(self, folder, **variables):
         host = get_node_ip_address()  # Ray lets no worker join a node that listens on loopback only
-        self.folder, self.port = folder, free_ports(1, host)[0]
+        self.folder, self.port = folder, find_free_ports(1, host)[0]
         self.address = f"{host}:{self.port}"
         self._temp = tempfile.mkdtemp(prefix="ray-")  # socket paths must be short
         self._started, self._families = {}, {}
@@ -83,7 +83,7 @@ class RayProcesses:
 
     def start_redis(self):
         """Start a Redis server that keeps nothing on disk, and return its address."""
-        port = free_ports(1)[0]
+        port = find_free_ports(1)[0]
         options = [
             "--bind",
             ray_node.LOOPBACK_IP,
@@ -102,7 +102,7 @@ class RayProcesses:
         # Ray would take a killed head's file, and the workers on this machine, for a running head.
         Path(self.temp_dir("head"), "ray_current_cluster").unlink(missing_ok=True)
         options = ["--head", f"--port={self.port}", "--include-dashboard=false"]
-        self._start_node("head", [*options, f"--ray-client-server-port={free_ports(1)[0]}"], variables)
+        self._start_node("head", [*options, f"--ray-client-server-port={find_free_ports(1)[0]}"], variables)
         self._wait_for_node("head")
 
     def start_workers(self, *names):

@@ -12,7 +12,7 @@ from tests.cluster.test_faults import copies_agree
 from tests.cluster.writers import send
 
 import raylite
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 from raylite.router.execution.background import background
 
 CLIENTS, ACCOUNTS, EACH = 32, 100, 50
@@ -81,7 +81,7 @@ def test_no_money_is_lost_or_made_while_the_primary_is_killed_every_few_seconds(
         clients = [asyncio.create_task(client(here, number)) for number in range(CLIENTS)]
         for _ in range(int(SECONDS / PAUSE)):
             await serve()
-            await send(primary_name(database.name), signal.SIGKILL)
+            await send(primary_actor_name(database.name), signal.SIGKILL)
         await serve()
         for one in clients:
             one.cancel()

@@ -10,7 +10,7 @@ from tests.cluster.writers import send
 from tests.feed_mirror import Mirror
 
 import raylite
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 from raylite.router.execution.background import background
 
 KILLS, PAUSE_SECONDS = int(os.environ.get("RAYLITE_KILLS", "5")), 3.0
@@ -92,7 +92,7 @@ def test_feed_calls_and_live_queries_survive_a_kill_every_three_seconds(database
                 if kill == 1:
                     with contextlib.suppress(raylite.Error):
                         await here.execute("ALTER TABLE items ADD COLUMN price REAL DEFAULT 2")
-                killed.add(await send(primary_name(database.name), signal.SIGKILL))
+                killed.add(await send(primary_actor_name(database.name), signal.SIGKILL))
             await asyncio.sleep(PAUSE_SECONDS)
             stop.set()
 

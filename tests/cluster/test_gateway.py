@@ -217,7 +217,9 @@ def test_a_port_that_is_taken_is_refused_and_leaves_no_actor(served: Served) -> 
         with pytest.raises(Unreachable, match="cannot listen"):
             await gateway.ensure_gateways_running(msgspec.structs.replace(served.listen, port=taken))
         with pytest.raises(NotAllowed, match="without tokens"):
-            await gateway.ensure_gateways_running(GatewayOptions("0.0.0.0", taken, "", insecure=True))
+            await gateway.ensure_gateways_running(
+                GatewayOptions("0.0.0.0", taken, "", allows_unauthenticated=True)
+            )
         assert len(await list_gateway_names()) == 1
 
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -233,7 +235,9 @@ def test_tls_and_an_insecure_gateway_on_loopback(
         f"-subj /CN=raylite -addext subjectAltName=IP:127.0.0.1 -keyout {key} -out {certificate}"
     )
     subprocess.run(command.split(), check=True, capture_output=True, timeout=30)
-    listen = GatewayOptions("127.0.0.1", free_port(), "", str(certificate), str(key), insecure=True)
+    listen = GatewayOptions(
+        "127.0.0.1", free_port(), "", str(certificate), str(key), allows_unauthenticated=True
+    )
 
     async def case() -> None:
         url = (await gateway.ensure_gateways_running(listen))[0]

@@ -71,7 +71,7 @@ def test_a_registry_that_nobody_asks_is_missed_by_its_followers(database: raylit
 def test_a_routing_actor_that_hangs_is_replaced_and_gets_the_table(database: raylite.Database) -> None:
     async def case() -> None:
         async with asyncio.timeout(60):
-            before = await ray_calls.call("routing", "published")
+            before = await ray_calls.call("routing", "routing_table_version")
             stopped = ray_actors.find_actor_handle("routing")
             pid = await ray_calls.call("routing", "pid")
             os.kill(pid, signal.SIGSTOP)
@@ -89,7 +89,7 @@ def test_a_routing_actor_that_hangs_is_replaced_and_gets_the_table(database: ray
 
 async def published() -> int:
     try:
-        version: int = await ray_calls.call("routing", "published", seconds=2)
+        version: int = await ray_calls.call("routing", "routing_table_version", seconds=2)
     except raylite.Error:
         return -1
     return version

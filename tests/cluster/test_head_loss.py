@@ -18,7 +18,7 @@ from tests.cluster.ray_processes import RayProcesses, until
 
 from raylite.policies import limits
 from raylite.policies.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
-from raylite.router.cli.lifecycle.cluster import free_ports
+from raylite.router.cli.lifecycle.cluster import find_free_ports
 
 OUTAGE_SECONDS = float(os.environ.get("RAYLITE_TEST_OUTAGE", "180"))
 HIBERNATE_SECONDS = 15
@@ -55,7 +55,13 @@ class Scenario:
         cluster.start_workers(*WORKERS)
         self.up()
         cluster.python("-c", SETUP)
-        arguments = cluster.address, cluster.temp_dir("a"), self._outcomes, self._trigger, free_ports(1)[0]
+        arguments = (
+            cluster.address,
+            cluster.temp_dir("a"),
+            self._outcomes,
+            self._trigger,
+            find_free_ports(1)[0],
+        )
         command = [sys.executable, "-m", "tests.cluster.head_loss_callers", *map(str, arguments)]
         self.program = cluster.spawn("callers", command)
         self.wait_for_success([one for one in CALLERS if one != "late"])

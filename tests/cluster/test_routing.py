@@ -98,7 +98,7 @@ def test_a_drivers_own_routing_policy_reaches_routers(database: raylite.Database
             while True:
                 with contextlib.suppress(raylite.Error):
                     changes: RouteChanges = await ray_calls.call(ROUTING_ACTOR_NAME, "watch")
-                    return changes.pickled_policy or b""
+                    return changes.pickled_routing_policy or b""
                 await asyncio.sleep(0.1)
 
     try:

@@ -7,7 +7,7 @@ from pathlib import Path
 import apsw
 
 import raylite
-from raylite.actors.sqlite.apsw_types import typed_connection
+from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.router.cli import dataset
 
 TABLES = ("countries", "cities")
@@ -15,7 +15,10 @@ TABLES = ("countries", "cities")
 
 def load(database: raylite.Database) -> None:
     database.exec(f"DROP TABLE t; {dataset.DEMO_SCHEMA_SQL}")
-    for sql, rows in ((dataset.INSERT_COUNTRY, dataset.countries()), (dataset.INSERT_CITY, dataset.cities())):
+    for sql, rows in (
+        (dataset.INSERT_COUNTRY_SQL, dataset.countries()),
+        (dataset.INSERT_CITY_SQL, dataset.cities()),
+    ):
         insert = database.prepare(sql)
         database.batch([insert.bind(*row) for row in rows])
 
@@ -47,6 +50,6 @@ def test_what_is_exported_comes_back_the_same(database: raylite.Database, tmp_pa
     for region in ("enam", "weur", "apac"):
         there = raylite.connect(third.name, region=region)
         assert content(there, adopted.bookmark) == before
-    sqlite = typed_connection(apsw.Connection(whole.path))
+    sqlite = cast_to_typed_connection(apsw.Connection(whole.path))
     assert [list(row) for row in sqlite.execute("SELECT * FROM cities ORDER BY 1")] == before[1]
     sqlite.close()

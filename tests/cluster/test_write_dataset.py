@@ -17,7 +17,7 @@ def test_write_dataset_with_workers_killed_writes_every_row_once(database, tmp_p
 
     from raylite.router.ray_data import datasink
 
-    class DyingSink(datasink.StagingSink):
+    class DyingSink(datasink.StagingTableDatasink):
         """Each task's first worker is killed after it has staged all its rows, or half of them."""
 
         def write(self, blocks, ctx):

@@ -25,16 +25,16 @@ from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Corrupt, ForeignDirectory, Unreachable
 from raylite.policies.query import Answer, Query, Rows, StatementMeta, Value
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RecoveryPoint
-from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
+from raylite.policies.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
 
 _BODY = codec.ENVELOPE_HEADER_BYTES
-_START = initial_bookmark(DATABASE)
+_START = empty_log_bookmark(DATABASE)
 _STORE = MemoryStore()
 (_CHUNK,) = write_snapshot(
     _STORE, ImagePages(SnapshotState(DATABASE, _START, 0, 1), b"page" * (PAGE_SIZE // 4)), None, new_run()
@@ -113,8 +113,8 @@ def _segment_name(data: bytes) -> bytes:
 
 # Files of a data directory: JSON without a checksum, each replaced whole
 
-_REBUILT = RecoveryPoint(str(initial_bookmark("registry")), 7, ((1, 1), (2, 5)), 65_538)
-_RECORD = SystemRecord(SYSTEM_RECORD_VERSION, "system", "registry", "5" * 64, "before", _REBUILT)
+_REBUILT = RecoveryPoint(str(empty_log_bookmark("registry")), 7, ((1, 1), (2, 5)), 65_538)
+_RECORD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "5" * 64, "before", _REBUILT)
 _HOME = tempfile.TemporaryDirectory(prefix="raylite-fuzz-")
 _PATH = Path(_HOME.name)
 _FILES = {
@@ -158,7 +158,7 @@ def _members_of(data: bytes) -> bytes:
 
 def _rebuilt_of(data: bytes) -> bytes:
     """Up to where it was rebuilt, in a row of the catalogue."""
-    return msgspec.json.encode(_catalogued(None, data.decode(errors="replace")).last_recovery)
+    return msgspec.json.encode(_catalogued(None, data.decode(errors="replace")).last_cold_storage_recovery)
 
 
 def _catalogued(members: bytes | None, rebuilt: str | None) -> DatabaseEntry:

@@ -33,7 +33,7 @@ from raylite.actors.core.log_effects import (
 )
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower import records
-from raylite.actors.follower.checkpoint import Checkpoint, CheckpointEntry, ReplayStartRecord
+from raylite.actors.follower.checkpoint import DatabaseCheckpointEntry, JournalCheckpoint, ReplayStartRecord
 from raylite.actors.follower.checkpoint import decode as decode_checkpoint
 from raylite.actors.follower.checkpoint import encode as encode_checkpoint
 from raylite.actors.follower.ownership import OWNER_FILE
@@ -44,8 +44,8 @@ from raylite.actors.storage.directory import DatabaseFileMetadata as CopyRecord
 from raylite.actors.storage.directory import decode_idempotency_keys_file, encode_idempotency_keys_file
 from raylite.actors.storage.wal_format import WalHeader
 from raylite.actors.storage.wal_format import checksum as wal_checksum
-from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ForeignDirectory, StatementError
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Rows, StatementMeta
 from raylite.policies.quorum import Member, Members
@@ -53,7 +53,7 @@ from raylite.policies.quorum import Member, Members
 DATABASE = "d0c"
 SALT = b"saltsalt"
 MEMBERS = Members((Member("follower:0", "i0"), Member("follower:1", "i1")), (Member("follower:2", "i2"),))
-START = initial_bookmark(DATABASE)
+START = empty_log_bookmark(DATABASE)
 WRITE = encode(
     ChunkHeader(
         EntryKind.WRITE,
@@ -110,13 +110,13 @@ def _record_again(data: bytes) -> bytes | None:
             bytes(payload[records.ENCODED_LOG_POSITION_BYTES :]),
         )
         parts = records.EncodedRecordFields(
-            records.RecordKind.CHUNK, head.database.encode(), position.pack(), chunk
+            records.RecordKind.CHUNK, head.database_id.encode(), position.pack(), chunk
         )
     else:
         parts = records.encode_record_fields(
-            records.JournalRecord(head.database, records.decode_journal_change(head.kind, payload))
+            records.JournalRecord(head.database_id, records.decode_journal_change(head.kind, payload))
         )
-    others = head.database_count_in_segment - bool(head.database)
+    others = head.database_count_in_segment - bool(head.database_id)
     if not 0 <= others < 8:
         return None
     encoder = records.RecordEncoder(
@@ -171,11 +171,11 @@ def _keys() -> IdempotencyKeys:
 
 
 def _outcome(error: StatementError | None) -> bytes:
-    return encode_outcome(ExecutionResult([] if error else [ROWS], True, error))
+    return encode_write_outcome(ExecutionResult([] if error else [ROWS], True, error))
 
 
-def _kept(awaited: ReplayStartRecord, members: Members | None) -> CheckpointEntry:
-    return CheckpointEntry(DATABASE, "i0", 7, PLACE, members, ((1, 1),), 5, awaited, False, False)
+def _kept(awaited: ReplayStartRecord, members: Members | None) -> DatabaseCheckpointEntry:
+    return DatabaseCheckpointEntry(DATABASE, "i0", 7, PLACE, members, ((1, 1),), 5, awaited, False, False)
 
 
 _KEPT = (
@@ -210,7 +210,7 @@ DECODERS = (
     ),
     Decoder(
         "a journal's checkpoint",
-        (encode_checkpoint(Checkpoint(3, _KEPT)), encode_checkpoint(Checkpoint(1, ()))),
+        (encode_checkpoint(JournalCheckpoint(3, _KEPT)), encode_checkpoint(JournalCheckpoint(1, ()))),
         lambda data: encode_checkpoint(decode_checkpoint(data)),
         covered=True,
         forge=_forged_checkpoint,
@@ -248,7 +248,7 @@ DECODERS = (
     Decoder(
         "a write's outcome",
         (_outcome(None), _outcome(StatementError("no such table"))),
-        lambda data: encode_outcome(decode_outcome(data)),
+        lambda data: encode_write_outcome(decode_write_outcome(data)),
     ),
     Decoder(
         "a bookmark as text",

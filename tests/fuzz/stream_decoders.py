@@ -12,7 +12,7 @@ from raylite.actors.core.log_index import LogBase
 from raylite.actors.core.messages import ReplicationMessage
 from raylite.actors.stream import channel_codec
 from raylite.actors.stream.codec import (
-    REQUEST,
+    REQUEST_FRAME_KIND,
     Frame,
     FrameParser,
     ProtocolViolation,
@@ -75,7 +75,7 @@ def _payload(data: bytes) -> bytes:
 def _framed(*payloads: bytes) -> bytes:
     buffer = bytearray()
     for number, payload in enumerate(payloads):
-        append_frame(buffer, REQUEST, number, payload)
+        append_frame(buffer, REQUEST_FRAME_KIND, number, payload)
     return bytes(buffer)
 
 
@@ -132,7 +132,7 @@ def _open(data: bytes) -> bytes:
 
 
 def _credit(data: bytes) -> bytes:
-    return channel_codec.encode_credit(channel_codec.decode_credit(data))
+    return channel_codec.encode_flow_control_credit(channel_codec.decode_flow_control_credit(data))
 
 
 def _reason(data: bytes) -> None:
@@ -157,7 +157,7 @@ DECODERS = (
     ),
     Decoder(
         "a channel's credit",
-        tuple(map(channel_codec.encode_credit, (0, 1 << 20))),
+        tuple(map(channel_codec.encode_flow_control_credit, (0, 1 << 20))),
         _credit,
         (ProtocolViolation,),
     ),

@@ -53,7 +53,7 @@ def catalogue_is_uploaded(directory: Path) -> None:
     archive = Archive(open_store(str(directory / "cold")), record.registry_id)
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
-        held = archive.inspect()
+        held = archive.read_state()
         if held is not None:
             restore(archive, held.newest_restore_point.bookmark, RealFileSystem(), directory / "catalogue")
             with closing(sqlite3.connect(f"file:{directory}/catalogue?immutable=1", uri=True)) as connection:

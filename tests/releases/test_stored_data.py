@@ -13,7 +13,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.cold.restore import restore
-from raylite.actors.local.system import LOCAL_NODE
+from raylite.actors.local.system import LOCAL_NODE_ID
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.errors import NotAllowed
@@ -27,7 +27,8 @@ NEW_ROW = "INSERT INTO t (label) VALUES ('after the upgrade');"
 
 async def databases(world):
     return {
-        one.name: open_database_handle(world.runtime, one, LOCAL_NODE) for one in await world.ask("databases")
+        one.name: open_database_handle(world.runtime, one, LOCAL_NODE_ID)
+        for one in await world.ask("databases")
     }
 
 
@@ -83,7 +84,7 @@ def test_backup_restores_every_database(release, tmp_path):
 
     def restored(database_id):
         archive, path = Archive(store, database_id), tmp_path / database_id
-        restore(archive, archive.inspect().newest_restore_point.bookmark, RealFileSystem(), path)
+        restore(archive, archive.read_state().newest_restore_point.bookmark, RealFileSystem(), path)
         return path
 
     catalogue = rows_of(

@@ -78,7 +78,7 @@ def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
     later_store(tmp_path)
     before = fingerprint(tmp_path)
     for attempt in (
-        lambda: open_archive(later.address, "system", "database"),
+        lambda: open_archive(later.path_or_url, "system", "database"),
         lambda: marker.claim_store(later, marker.OwnerMarker("system")),
         lambda: backup.copy_store(later, current, print),
         lambda: backup.copy_store(current, later, print),

@@ -24,7 +24,7 @@ from raylite.actors.core.chunk import (
     parse_chunk_metadata,
 )
 from raylite.actors.core.log_index import LogBase
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.quorum import Member, Members
 
 DATABASE = "db"
@@ -34,7 +34,7 @@ _ENTRY = re.compile(
 )
 _POSITION = re.compile(r"\w{8}-\w{8}-\w{8}-\w{32}")
 _HEAD_BYTES = 48
-_HIDDEN = frozenset({"database", "encoded"})
+_HIDDEN = frozenset({"database_id", "encoded"})
 
 
 class NewChunk(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class Entries:
     """
 
     def __init__(self) -> None:
-        start = initial_bookmark(DATABASE)
+        start = empty_log_bookmark(DATABASE)
         self.positions: dict[str, Bookmark] = {"0/0": start}
         self.made: dict[str, NewChunk] = {}
         self._names: dict[object, str] = {start: "0/0"}
@@ -94,27 +94,29 @@ class Entries:
     ) -> m.ReplicationMessage:
         """A message of this kind; what `options` lacks is zero, empty, or follows from the rest."""
         make: type[msgspec.Struct] = getattr(m, kind)
-        given = {"incarnation": member_of(receiver).incarnation, "replica": sender, **options}
-        if kind == "Append":
+        given = {"incarnation": member_of(receiver).incarnation, "replica_actor_name": sender, **options}
+        if kind == "AppendRequest":
             chunks = given.get("chunks", "").rstrip("~").split(",")
-            given.setdefault("previous", self._names[self.made[chunks[0]].before] if chunks[0] else "0/0")
-            given.setdefault("position", chunks[-1] or given["previous"])
+            given.setdefault(
+                "previous_position", self._names[self.made[chunks[0]].before] if chunks[0] else "0/0"
+            )
+            given.setdefault("end_position", chunks[-1] or given["previous_position"])
         fields = [one for one in msgspec.structs.fields(make) if one.name in given or one.required]
         values = {one.name: self._value(one.name, given.get(one.name), one.type) for one in fields}
         return cast("Callable[..., m.ReplicationMessage]", make)(**values)
 
     def _value(self, field: str, text: str | None, kind: object) -> object:
         match field, kind:
-            case "database", _:
+            case "database_id", _:
                 return DATABASE
             case "chunks", _:
                 return [self.encoded(one) for one in text.split(",")] if text else []
             case "members", _:
                 return members_of(text or "a,b,c")
-            case "epochs", _:
+            case "epoch_table", _:
                 pairs = (one.split(":") for one in (text or "").split(","))
                 return tuple((int(epoch), int(first)) for epoch, first in pairs)
-            case "base" | "start", _ if kind is not Bookmark:
+            case "new_log_base" | "log_base_metadata", _ if kind is not Bookmark:
                 return LogBase(self.positions[text], members_of("a,b,c")) if text else None
             case _ if kind in (Bookmark, Bookmark | None):
                 return self.positions[text or "0/0"]

@@ -12,8 +12,8 @@ from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import ReplicationFlowLimits
-from raylite.actors.core.takeover import AdoptedLog
-from raylite.policies.bookmark import initial_bookmark
+from raylite.actors.core.takeover import LogChosenAtTakeover
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import NotPrimary
 
 Core = follower.FollowerLog | replica.ReplicaLog | primary.PrimaryStateMachine
@@ -38,7 +38,7 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
         case "follower":
             initial = None if given["members"] == "none" else members
             held = StoredLog(
-                LogIndex(initial_bookmark(DATABASE), initial, entries.path(given["at"])), committed
+                LogIndex(empty_log_bookmark(DATABASE), initial, entries.path(given["at"])), committed
             )
             incarnation, promised = member_of(name).incarnation, int(given["promised"])
             recovered = given["recovered"] == "yes"
@@ -62,8 +62,8 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
                 on_demand=given["on_demand"] == "yes",
             )
             if kind == "leader":
-                adopted = AdoptedLog(epoch, at, committed, members.current[0], members, (), 0)
-                core.takeover.epoch, core.takeover.adopted_log = epoch, adopted
+                adopted = LogChosenAtTakeover(epoch, at, committed, members.current[0], members, (), 0)
+                core.takeover.epoch, core.takeover.chosen_follower_log = epoch, adopted
                 core.become_leader(adopted, now)
             return core
 
@@ -101,7 +101,9 @@ def _of_replication(
             return core.change_members(members_of(members).current, now)
         case _ if core.leader is not None:
             window = core.leader.chunk_window
-            return core.replicate(entries.make(window.position_before_chunk(window.end_ordinal), words), now)
+            return core.replicate(
+                entries.make(window.position_before_chunk(window.end_chunk_ordinal), words), now
+            )
         case _:
             raise ValueError(f"no leader to {verb}")
 
@@ -141,12 +143,12 @@ def _of_queries(
 
 def queries_of(core: primary.PrimaryStateMachine) -> QueryGate:
     """Its queries, which it has once it is open; raises `NotPrimary` before that."""
-    if core.query_gate is None or core.phase in (
+    if core.query_response_gate is None or core.phase in (
         primary.PrimaryPhase.COMMITTING,
         primary.PrimaryPhase.REPLAYING,
     ):
-        raise NotPrimary(core.name, core.epoch)
-    return core.query_gate
+        raise NotPrimary(core.database_name, core.epoch)
+    return core.query_response_gate
 
 
 def peer_id(core: primary.PrimaryStateMachine, name: str) -> str:
@@ -179,14 +181,16 @@ def state(core: Core, entries: Entries, now: float) -> str:
             return f"{log} promised {core.promised_epoch} {lease}"
         case replica.ReplicaLog():
             epochs = f"epoch {core.epoch} epochs {show(core.log_history.epoch_table) or 'unknown'}"
-            held = show(core.unpublished_chunks) or "nothing"
+            held = show(core.chunks_hidden_from_readers) or "nothing"
             return f"published {show(core.reader_visible_position)} held {held} {epochs}"
         case primary.PrimaryStateMachine(leader=None):
             return f"{core.phase.name} epoch {core.epoch} members {show(core.members)}"
         case primary.PrimaryStateMachine(leader=lead):
             assert lead is not None
             kept = lead.chunk_window
-            window = f"{show(kept.start_position)}..{show(kept.position_before_chunk(kept.end_ordinal))}"
+            window = (
+                f"{show(kept.start_position)}..{show(kept.position_before_chunk(kept.end_chunk_ordinal))}"
+            )
             peers = [
                 f"{peer_name(core, one.id)} {one.state.name} {one.acked_chunk_ordinal}"
                 for one in lead.peers.values()

@@ -17,7 +17,7 @@ from tests.unit.log_disk import Disk, PowerLoss
 from tests.unit.log_model import opened
 
 from raylite.actors.core import follower
-from raylite.actors.core.leader import Committed
+from raylite.actors.core.leader import CommitPositionAdvanced
 from raylite.actors.core.log_effects import JournalWriteEffect, StoreInitialMembers
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.follower.journal import Journal
@@ -67,7 +67,7 @@ class Stored(World):
 
     def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:
         """Fsync what a follower stores before its reply is sent."""
-        self.committed += [one.position for one in effects if isinstance(one, Committed)]
+        self.committed += [one.position for one in effects if isinstance(one, CommitPositionAdvanced)]
         if name in self.journals:
             changes = [
                 one
@@ -125,7 +125,7 @@ def taken_over(disks: dict[str, Disk], entries: Entries) -> Stored:
         "\n".join(f"q connected {name}" for name in EVERYONE if member_of(name) in core.followers_to_connect)
     )
     world.play(
-        f"*->*\nq propose {core.epoch}/{window.position_before_chunk(window.end_ordinal).sequence + 1}z\n*->*"
+        f"*->*\nq propose {core.epoch}/{window.position_before_chunk(window.end_chunk_ordinal).sequence + 1}z\n*->*"
     )
     return world
 

@@ -12,7 +12,7 @@ from tests.scenarios.script import Command
 
 from raylite.actors.core import follower, leader, primary, replica
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendRebase
+from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendResetLogBase
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import SendPromiseRequest
@@ -113,13 +113,15 @@ class World:
         match core:
             case follower.FollowerLog() if isinstance(message, m.FollowerRequest):
                 self._carry_out(sent.receiver, core.receive(message, sent, self.now))
-            case replica.ReplicaLog() if isinstance(message, m.Append):
+            case replica.ReplicaLog() if isinstance(message, m.AppendRequest):
                 self._carry_out(sent.receiver, core.receive(message), sent.sender)
-            case replica.ReplicaLog() if isinstance(message, m.Diverged):
+            case replica.ReplicaLog() if isinstance(message, m.ReplicaLogDiverged):
                 self._carry_out(sent.receiver, core.on_log_diverged(message))
-            case primary.PrimaryStateMachine() if isinstance(message, m.Follow):
+            case primary.PrimaryStateMachine() if isinstance(message, m.ReplicaSubscribeRequest):
                 self._informed.discard((sent.receiver, sent.sender))
-                self._carry_out(sent.receiver, core.add_replica(sent.sender, message.committed, self.now))
+                self._carry_out(
+                    sent.receiver, core.add_replica(sent.sender, message.commit_position, self.now)
+                )
             case primary.PrimaryStateMachine() if isinstance(message, m.FollowerReply):
                 self._carry_out(sent.receiver, self._answered(core, sent, message))
             case _:
@@ -130,7 +132,11 @@ class World:
     ) -> Sequence[primary.Effect]:
         if not sent.about:
             return core.on_reply(seats.peer_id(core, sent.sender), message, self.now)
-        chunks = parse_chunks_metadata(message.after, message.chunks) if isinstance(message, m.Chunks) else []
+        chunks = (
+            parse_chunks_metadata(message.after_position, message.chunks)
+            if isinstance(message, m.ReadChunksReply)
+            else []
+        )
         return core.on_fetch_reply(seats.peer_id(core, sent.about), message, chunks, self.now)
 
     def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:
@@ -140,7 +146,7 @@ class World:
                     self._send(name, to.sender, effect.message, to.about)
                 case follower.ReadChunksAtJournalOffsets(reply_to=Sent() as to):
                     data = [self.entries.encoded(self.entries.show(chunk)) for chunk in effect.chunks]
-                    answer = m.Chunks(
+                    answer = m.ReadChunksReply(
                         DATABASE,
                         effect.after_position,
                         data,
@@ -156,7 +162,7 @@ class World:
                     SendAppend()
                     | ForwardChunksToLaggingPeer()
                     | FetchChunksFromFollower()
-                    | SendRebase()
+                    | SendResetLogBase()
                     | leader.NotifyReplicaOfDivergence()
                 ):
                     self._replicator(name, effect)
@@ -169,7 +175,7 @@ class World:
         effect: SendAppend
         | ForwardChunksToLaggingPeer
         | FetchChunksFromFollower
-        | SendRebase
+        | SendResetLogBase
         | leader.NotifyReplicaOfDivergence,
     ) -> None:
         core = self.cores[name]
@@ -178,18 +184,18 @@ class World:
         to = seats.peer_name(core, effect.peer_id)
         match effect:
             case FetchChunksFromFollower():
-                read = m.ReadChunks(
+                read = m.ReadChunksRequest(
                     DATABASE, effect.source_follower.incarnation, effect.after_position, 8 * 100
                 )
                 self._send(name, name_of(effect.source_follower), read, to)
-            case SendRebase():
+            case SendResetLogBase():
                 incarnation = effect.peer_id.partition("/")[2]
-                rebase = m.Rebase(
+                rebase = m.ResetLogBaseRequest(
                     DATABASE, incarnation, effect.message_number, core.epoch, effect.new_log_base
                 )
                 self._send(name, to, rebase)
             case leader.NotifyReplicaOfDivergence():
-                self._send(name, to, m.Diverged(DATABASE, core.epoch))
+                self._send(name, to, m.ReplicaLogDiverged(DATABASE, core.epoch))
             case ForwardChunksToLaggingPeer():
                 self._send(name, to, self._append(core, to, effect, effect.chunks))
             case SendAppend():
@@ -205,14 +211,15 @@ class World:
         to: str,
         effect: SendAppend | ForwardChunksToLaggingPeer,
         chunks: Sequence[bytes],
-    ) -> m.Append:
+    ) -> m.AppendRequest:
         assert core.leader is not None
         member = core.leader.peers[effect.peer_id].follower_member
         epochs: tuple[tuple[int, int], ...] = ()
-        if member is None and core.log_history and (core.name, to) not in self._informed:
-            self._informed.add((core.name, to))
+        if member is None and core.log_history and (core.database_name, to) not in self._informed:
+            self._informed.add((core.database_name, to))
             epochs = core.log_history.epoch_table
-        return m.Append(
-            DATABASE, member.incarnation if member else "", effect.message_number, core.epoch, core.directory_id,
+        return m.AppendRequest(
+            DATABASE, member.incarnation if member else "", effect.message_number, core.epoch,
+            core.primary_data_directory_id,
             effect.previous_position, list(chunks), effect.end_position, effect.commit_position, 0, epochs,
         )  # fmt: skip

@@ -14,7 +14,7 @@ from tests.services.cold.test_archiving import ColdSystem
 from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
 
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound
 from raylite.policies.patterns import name_matches_glob
 from raylite.policies.tokens import Scope
@@ -42,7 +42,7 @@ class LocalDatabases:
         self.opening: asyncio.Event | None = None
         self.deleted: list[DatabaseEntry] = []
 
-    async def find(self, name: str) -> TargetDatabase:
+    async def find_query_target(self, name: str) -> TargetDatabase:
         entry = await self.lookup(name)
         driver = self.drivers[entry.name]
         router = self._routers.setdefault(entry.name, Router(entry.name, "weur", driver, driver))
@@ -57,9 +57,9 @@ class LocalDatabases:
         self._entries[name] = entry
         return entry
 
-    async def list_page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
+    async def list_page(self, pattern: str, offset: int, limit: int) -> PageOfDatabaseEntries:
         found = [one for name, one in sorted(self._entries.items()) if name_matches_glob(name, pattern)]
-        return DatabasePage(tuple(found[offset : offset + limit]), len(found))
+        return PageOfDatabaseEntries(tuple(found[offset : offset + limit]), len(found))
 
     async def lookup(self, name: str) -> DatabaseEntry:
         for entry in self._entries.values():
@@ -73,7 +73,7 @@ class LocalDatabases:
             await self.opening.wait()
         return driver.database()
 
-    async def set_replication(self, name: str, replication: str) -> DatabaseEntry:
+    async def set_read_replication(self, name: str, replication: str) -> DatabaseEntry:
         entry = msgspec.structs.replace(await self.lookup(name), replication=replication)
         self._entries[entry.name] = entry
         return entry

@@ -16,9 +16,9 @@ from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.routing import Candidate, Nearest
 from raylite.policies.status import Restored, TimeSpan, Verified
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 from raylite.router.query.router import Router
 
 PRIMARY = "primary:shop"
@@ -47,7 +47,7 @@ class Driver:
 
     # AdminOperations
 
-    async def describe(self) -> DatabaseInfo:
+    async def fetch_database_info(self) -> DatabaseInfo:
         return DatabaseInfo(self._name, self._id, "enam", (), ())
 
     async def bookmark_at_time(self, time_us: int) -> str:
@@ -60,13 +60,13 @@ class Driver:
         raise NotImplementedError("there is no registry here")
 
     async def verify(self) -> Verified:
-        return await self._primary().verify(self._id)
+        return await self._primary().verify_cold_storage_restore(self._id)
 
     async def span(self) -> TimeSpan:
         return await self._primary().time_travel_span(self._id)
 
     def _primary(self) -> Primary:
-        found = self._system.surroundings.services[primary_name(self._name)]
+        found = self._system.surroundings.services[primary_actor_name(self._name)]
         assert isinstance(found, Primary)
         return found
 
@@ -76,10 +76,10 @@ class Driver:
     def send_read_blocking(self, actor: str, query: Query, seconds: float) -> None:
         """The event loop asks."""
 
-    def cancel(self, actors: Sequence[str], number: int) -> None:
+    def cancel_query(self, actors: Sequence[str], number: int) -> None:
         for actor in actors:
             self._cancels.append(
-                asyncio.ensure_future(self._system.surroundings.services[actor].cancel(number))
+                asyncio.ensure_future(self._system.surroundings.services[actor].cancel_query(number))
             )
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
@@ -100,29 +100,29 @@ class Driver:
         assert reply is None or isinstance(reply, TransferReply)
         return reply
 
-    async def get_route(self, name: str) -> Route:
+    async def get_route(self, name: str) -> DatabaseRoute:
         return self.cached_route(name)
 
-    def cached_route(self, name: str) -> Route:
-        primary = primary_name(self._name)
+    def cached_route(self, name: str) -> DatabaseRoute:
+        primary = primary_actor_name(self._name)
         copies = [
             Candidate(one, one.rpartition(":")[2], primary=one == primary)
             for one in self._system.surroundings.services
             if one == primary or one.startswith(f"replica:{self._name}:")
         ]
         policy = Nearest(self._system.settings.regions)
-        return Route.from_candidates(self._id, primary, copies, policy, self._region)
+        return DatabaseRoute.from_candidate_actors(self._id, primary, copies, policy, self._region)
 
-    def replica_file(self, route: Route) -> None:
+    def local_replica_file(self, route: DatabaseRoute) -> None:
         """There is no copy on this node."""
 
-    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
     def on_database_reachable_again(self, name: str) -> None:
         """Lookups have no budget here."""
 
-    def request_on_demand_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: DatabaseRoute) -> None:
         """No replica starts on demand here."""
 
     async def report_unresponsive_primary(self, name: str) -> None:
@@ -138,7 +138,7 @@ class Driver:
             try:
                 endpoint = await self._system.surroundings.endpoint(actor)
                 held = await connect(
-                    Identity("driver", "weur", self._system.settings.key), endpoint, _nothing
+                    Identity("driver", "weur", self._system.settings.connection_auth_key), endpoint, _nothing
                 )
             except OSError as error:
                 raise Unreachable(actor, str(error)) from error

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.follower import Follower
-from raylite.actors.ports.actors import InternalRegistryMethods
+from raylite.actors.ports.actors import RegistryMethodsForActors
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.service.service import ActorService
@@ -79,10 +79,10 @@ class LocalSurroundings:
         """Without Ray there is none."""
 
     @property
-    def peers(self) -> LocalSurroundings:
+    def actor_client(self) -> LocalSurroundings:
         return self
 
-    def internal_registry_proxy(self, seconds: float = 0.0) -> InternalRegistryMethods:
+    def registry_proxy_for_actors(self, seconds: float = 0.0) -> RegistryMethodsForActors:
         return LocalRegistrar(self)
 
     def start_logging_to_file(self, folder: Path, actor: str) -> None:
@@ -91,13 +91,13 @@ class LocalSurroundings:
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         self.gauges[name, tags["actor"]] = value
 
-    def request_exit(self) -> None:
+    def request_actor_exit(self) -> None:
         self.left.append("left")
 
-    def exit(self) -> None:
+    def exit_actor_now(self) -> None:
         self.left.append("exited")
 
-    def crash(self, error: BaseException) -> None:
+    def crash_and_restart_actor(self, error: BaseException) -> None:
         self.crashes.append(error)
 
 
@@ -113,10 +113,10 @@ class LocalRegistrar:
         names = [name for name in self._surroundings.services if name.startswith("follower:")]
         return next((name for name in names if name not in (*beside, *without)), "")
 
-    async def record_members(self, database_id: str, members: Members) -> None:
+    async def record_raft_membership(self, database_id: str, members: Members) -> None:
         self._surroundings.members[database_id] = members
 
-    async def members_of(self, database_id: str) -> Members | None:
+    async def recorded_raft_membership(self, database_id: str) -> Members | None:
         return self._surroundings.members.get(database_id)
 
     async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
@@ -144,13 +144,19 @@ class LocalSystem:
         self.members = await self._found(self.database_id, lambda members: None)
 
     async def _found(self, database_id: str, base: Callable[[Members], LogBase | None]) -> Members:
-        joined = [await self.ask(f"follower:{index}", m.Join(database_id)) for index in range(5)]
+        joined = [await self.ask(f"follower:{index}", m.CreateLogRequest(database_id)) for index in range(5)]
         named = enumerate(joined)
         members = Members(
-            tuple(Member(f"follower:{i}", one.incarnation) for i, one in named if isinstance(one, m.Joined))
+            tuple(
+                Member(f"follower:{i}", one.incarnation)
+                for i, one in named
+                if isinstance(one, m.CreateLogReply)
+            )
         )
         for one in members.current:
-            await self.ask(one.follower, m.Bootstrap(database_id, one.incarnation, members, base(members)))
+            await self.ask(
+                one.follower, m.BootstrapLogRequest(database_id, one.incarnation, members, base(members))
+            )
         return members
 
     async def start_another(
@@ -243,7 +249,7 @@ class LocalSystem:
     async def _connection(self, actor: str) -> Connection:
         held = self._connections.get(actor)
         if held is None or not held.is_open:
-            identity = Identity("driver", "enam", self.settings.key)
+            identity = Identity("driver", "enam", self.settings.connection_auth_key)
             endpoint = await self.surroundings.endpoint(actor)
             held = self._connections[actor] = await connect(
                 identity, endpoint, lambda connection, payload: None

@@ -39,7 +39,7 @@ from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import BUILT_IN_REGIONS, Regions
 from raylite.policies.routing import Nearest
 from raylite.policies.system import FollowerLocation, Node
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport.route_cache import build_routing_candidates
 
 T = TypeVar("T")
@@ -127,11 +127,11 @@ class LostRegion:
         newcomers = tuple(Member(one, "anew") for one in spare[: len(healed)])
         return msgspec.structs.replace(entry, members=Members((*current, *newcomers)))
 
-    async def ask(self, follower: str, _message: m.CheckLogs) -> object:
+    async def ask(self, follower: str, _message: m.FindMissingLogsRequest) -> object:
         """What a follower holds: those that are left, everything."""
         if follower in self._lost:
             raise Unreachable(follower, "its region is gone")
-        return m.MissingLogs("", ())
+        return m.FindMissingLogsReply("", ())
 
     async def heal(self, entry: DatabaseEntry, gone: str) -> None:
         """Another follower has taken that one's place after a while."""
@@ -214,8 +214,8 @@ def show_routing(catalogue: Catalogue) -> None:
         awake.update_entry(found.name, found)
 
     def publish_one() -> None:
-        route_publisher.mark_changed("customer-77")
-        asyncio.run(route_publisher.flush())
+        route_publisher.mark_route_changed("customer-77")
+        asyncio.run(route_publisher.publish_pending_changes())
 
     cluster = FakeCluster()
     route_publisher = RoutePublisher(awake, cluster, versions, detector=None)
@@ -226,9 +226,11 @@ def show_routing(catalogue: Catalogue) -> None:
     print(f"one database of it: {one:.1f} ms")
     entry, policy = cluster.table.routes["customer-77"], Nearest()
 
-    def choose() -> Route:
+    def choose() -> DatabaseRoute:
         copies = build_routing_candidates(entry, {}, {})
-        return Route.from_candidates(entry.database_id, entry.primary.actor, copies, policy, "weur")
+        return DatabaseRoute.from_candidate_actors(
+            entry.database_id, entry.primary.actor, copies, policy, "weur"
+        )
 
     took, route = timed(choose, 50)
     print(f"a routing choice among {len(route.actors_nearest_first)} copies: {1000 * took:.0f} microseconds")

@@ -12,7 +12,7 @@ from raylite.policies.errors import Unreachable
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import FollowerLocation, Node, PrimaryConfig, replica_name
+from raylite.policies.system import FollowerLocation, Node, PrimaryConfig, replica_actor_name
 
 
 class FakeActor:
@@ -21,7 +21,7 @@ class FakeActor:
     def __init__(self, cluster: FakeCluster, name: str) -> None:
         self._cluster, self._name = cluster, name
 
-    async def up(self) -> None:
+    async def wait_until_started(self) -> None:
         if self._name in self._cluster.silent_followers:
             raise Unreachable(self._name, "it does not respond")
         if not self._name.startswith("follower:"):
@@ -82,7 +82,7 @@ class FakeCluster:
     async def start_replica(
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
     ) -> None:
-        self.done.append(("replica", replica_name(entry.name, region), avoid, strictly))
+        self.done.append(("replica", replica_actor_name(entry.name, region), avoid, strictly))
 
     def actor_proxy(self, kind, name, *, host="", seconds=0.0):
         return FakeActor(self, name)
@@ -93,7 +93,7 @@ class FakeCluster:
     async def kill_actor(self, actor: str) -> None:
         self.done.append(("kill", actor))
 
-    async def dedicated_actor_names(self) -> Sequence[str]:
+    async def own_process_database_actor_names(self) -> Sequence[str]:
         return self.named
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
@@ -115,7 +115,7 @@ class FakeCluster:
     async def replace_routing_actor(self) -> None:
         self.done.append(("replace routing",))
 
-    async def nodes(self) -> list[Node]:
+    async def live_nodes(self) -> list[Node]:
         return list(self.alive)
 
     async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:

@@ -25,7 +25,7 @@ from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalReader
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Error
 from raylite.policies.limits import UNREFERENCED_OBJECT_GRACE_SECONDS
 from raylite.policies.quorum import Members
@@ -47,7 +47,7 @@ class MemoryStore:
     crash_at: the write that is done and then ends the process; fail: an error for a call, by operation and name.
     """
 
-    address = "memory"
+    path_or_url = "memory"
 
     def __init__(self) -> None:
         self.objects: dict[str, tuple[bytes, float]] = {}
@@ -64,7 +64,7 @@ class MemoryStore:
         self.objects.setdefault(name, (data, self.time))
         self._written()
 
-    def sync(self, name: str) -> None:
+    def ensure_object_durable(self, name: str) -> None:
         self._begin("sync", name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
@@ -146,7 +146,11 @@ class Log:
         directory.mkdir(parents=True, exist_ok=True)
         self.path = directory / "log.db"
         self.path.write_bytes(image)
-        self.database_id, self.start, self.image = database_id, start or initial_bookmark(database_id), image
+        self.database_id, self.start, self.image = (
+            database_id,
+            start or empty_log_bookmark(database_id),
+            image,
+        )
         self.time_us = START_US
         self.writer = LogEntryWriter(epoch, self.start, 0, lambda: self.time_us)
         self.connection = connect(str(self.path), apsw.SQLITE_OPEN_READWRITE)

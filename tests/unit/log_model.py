@@ -30,15 +30,15 @@ from raylite.actors.core.log_effects import (
 )
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.checkpoint import (
-    Checkpoint,
-    CheckpointEntry,
+    DatabaseCheckpointEntry,
+    JournalCheckpoint,
     PersistentLogState,
     make_checkpoint_entry,
 )
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.follower.records import JournalChange, JournalRecord, StoreFollowerJoined
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.quorum import Member, Members
 
 OWNER = JournalOwner("follower:1", "system")
@@ -59,8 +59,8 @@ class Held:
     discarded: bool = False
     dropped: bool = False
 
-    def end(self, database: str) -> Bookmark:
-        return self.chunks[-1][0] if self.chunks else self.base or initial_bookmark(database)
+    def end(self, database_id: str) -> Bookmark:
+        return self.chunks[-1][0] if self.chunks else self.base or empty_log_bookmark(database_id)
 
     def start_after(self, base: LogBase) -> None:
         """What follows the base stays, if it is there."""
@@ -87,11 +87,11 @@ State = dict[str, Held]
 
 def apply(state: State, record: JournalRecord) -> None:
     """The state after one more record."""
-    held = state.setdefault(record.database, Held())
+    held = state.setdefault(record.database_id, Held())
     match record.change:
         case StoreFollowerJoined(incarnation):
-            start = initial_bookmark(record.database)
-            state[record.database] = Held(incarnation, committed=start, base=start)
+            start = empty_log_bookmark(record.database_id)
+            state[record.database_id] = Held(incarnation, committed=start, base=start)
         case StoreInitialMembers(members):
             held.members = members
         case StorePromisedEpoch(epoch):
@@ -99,7 +99,7 @@ def apply(state: State, record: JournalRecord) -> None:
         case StoreChunk(chunk, encoded):
             held.chunks.append((chunk.position, chunk.is_last_in_entry, encoded))
         case StoreLogTruncation(position):
-            while held.end(record.database) != position:
+            while held.end(record.database_id) != position:
                 held.chunks.pop()
         case StoreCommitPosition(committed):
             held.committed = committed
@@ -107,38 +107,38 @@ def apply(state: State, record: JournalRecord) -> None:
             held.start_after(base)
         case StoreLogDiscarded():
             held.discarded, held.chunks, held.members = True, [], None
-            held.committed = held.base = initial_bookmark(record.database)
+            held.committed = held.base = empty_log_bookmark(record.database_id)
         case StoreDatabaseDeleted():
-            start = initial_bookmark(record.database)
-            state[record.database] = Held(held.incarnation, committed=start, base=start, dropped=True)
+            start = empty_log_bookmark(record.database_id)
+            state[record.database_id] = Held(held.incarnation, committed=start, base=start, dropped=True)
 
 
 def copied(state: State) -> State:
     """One that may change by itself."""
-    return {database: held.copy() for database, held in state.items()}
+    return {database_id: held.copy() for database_id, held in state.items()}
 
 
 def trimmed(state: State) -> State:
     """What a start makes of it."""
-    return {database: held.trimmed() for database, held in state.items()}
+    return {database_id: held.trimmed() for database_id, held in state.items()}
 
 
 def observe(journal: Journal) -> State:
     """What a journal says it recovered, with the bytes that it reads back."""
     found: State = {}
-    for database, one in journal.recovered_logs.items():
+    for database_id, one in journal.recovered_logs.items():
         log = one.stored_log
-        older = [data for part in log.unindexed_ranges for data in _read(journal, database, part)]
+        older = [data for part in log.unindexed_ranges for data in _read(journal, database_id, part)]
         contents = older + journal.read_chunks(log.log_index.chunk_journal_locations)
         chunks = [
             (chunk.position, chunk.is_last_in_entry, data)
             for chunk, data in zip(parse_chunks_metadata(log.base_position, contents), contents, strict=True)
         ]
-        assert one.database == database
+        assert one.database_id == database_id
         assert [position for position, _, _ in chunks[len(older) :]] == [
             chunk.position for chunk in log.log_index.chunks
         ]
-        found[database] = Held(
+        found[database_id] = Held(
             one.incarnation,
             start.members if (start := log.log_start_with_metadata) else None,
             one.promised_epoch,
@@ -151,11 +151,11 @@ def observe(journal: Journal) -> State:
     return found
 
 
-def _read(journal: Journal, database: str, part: UnindexedLogRange) -> list[bytes]:
+def _read(journal: Journal, database_id: str, part: UnindexedLogRange) -> list[bytes]:
     """A part that the journal has forgotten, read in steps."""
     position, found = part.log_state_before_range.position, list[bytes]()
     while position != part.end_position:
-        more = journal.read_unindexed_chunks(database, part, position, 3000)
+        more = journal.read_unindexed_chunks(database_id, part, position, 3000)
         assert more
         found += more
         position = parse_chunks_metadata(position, more)[-1].position
@@ -171,7 +171,7 @@ def make_chunk(end: Bookmark, *, epoch: int, sequence: int, number: int, last: b
 
 
 def entry(
-    database: str, end: Bookmark, *, epoch: int = 1, chunks: int = 1, size: int = 512
+    database_id: str, end: Bookmark, *, epoch: int = 1, chunks: int = 1, size: int = 512
 ) -> list[JournalRecord]:
     """A whole entry behind `end`."""
     made: list[JournalRecord] = []
@@ -180,19 +180,19 @@ def entry(
         stored = make_chunk(
             end, epoch=epoch, sequence=sequence, number=number, last=number == chunks - 1, size=size
         )
-        made.append(JournalRecord(database, stored))
+        made.append(JournalRecord(database_id, stored))
         end = stored.chunk.position
     return made
 
 
 def entries(
-    database: str, count: int, *, end: Bookmark | None = None, size: int = 512
+    database_id: str, count: int, *, end: Bookmark | None = None, size: int = 512
 ) -> list[JournalRecord]:
     """`count` entries of one piece each, behind `end` or as the first ones."""
     made: list[JournalRecord] = []
-    end = end or initial_bookmark(database)
+    end = end or empty_log_bookmark(database_id)
     for _ in range(count):
-        made += entry(database, end, size=size)
+        made += entry(database_id, end, size=size)
         end = position_of(made[-1])
     return made
 
@@ -208,13 +208,13 @@ def position_of(record: JournalRecord) -> Bookmark:
     return chunk_of(record).chunk.position
 
 
-def begin(database: str) -> list[JournalRecord]:
+def begin(database_id: str) -> list[JournalRecord]:
     """A database's first records."""
-    members = Members((Member("follower:1", f"incarnation of {database}"),))
+    members = Members((Member("follower:1", f"incarnation of {database_id}"),))
     return [
-        JournalRecord(database, StoreFollowerJoined(f"incarnation of {database}")),
-        JournalRecord(database, StoreInitialMembers(members)),
-        JournalRecord(database, StorePromisedEpoch(1)),
+        JournalRecord(database_id, StoreFollowerJoined(f"incarnation of {database_id}")),
+        JournalRecord(database_id, StoreInitialMembers(members)),
+        JournalRecord(database_id, StorePromisedEpoch(1)),
     ]
 
 
@@ -234,30 +234,32 @@ class Writer:
                 made.append(record)
         return made
 
-    def _next(self, database: str) -> Sequence[JournalRecord]:
-        held = self.state.get(database)
+    def _next(self, database_id: str) -> Sequence[JournalRecord]:
+        held = self.state.get(database_id)
         if held is None or held.discarded:
-            joined, founded, promised = begin(database)
+            joined, founded, promised = begin(database_id)
             return [joined, promised] if self._random.random() < 0.3 else [joined, founded, promised]
         if held.dropped:
             return []
         if held.members is None and self._random.random() < 0.1:  # it had missed its founding
-            return begin(database)[1:2]
+            return begin(database_id)[1:2]
         choice = self._random.random()
         if choice < 0.6:
-            return [JournalRecord(database, self._chunk(database, held))]
+            return [JournalRecord(database_id, self._chunk(database_id, held))]
         if choice < 0.8:
-            return [JournalRecord(database, change) for change in self._confirm(database, held)]
+            return [JournalRecord(database_id, change) for change in self._confirm(database_id, held)]
         if choice < 0.87:
-            return [JournalRecord(database, change) for change in self._base(held)]
+            return [JournalRecord(database_id, change) for change in self._base(held)]
         if choice < 0.92:
-            return [JournalRecord(database, StorePromisedEpoch(held.promised + self._random.randint(1, 3)))]
+            return [
+                JournalRecord(database_id, StorePromisedEpoch(held.promised + self._random.randint(1, 3)))
+            ]
         if choice < 0.98:
-            return [JournalRecord(database, change) for change in self._cut(database, held)]
-        return [JournalRecord(database, StoreLogDiscarded() if choice < 0.99 else StoreDatabaseDeleted())]
+            return [JournalRecord(database_id, change) for change in self._cut(database_id, held)]
+        return [JournalRecord(database_id, StoreLogDiscarded() if choice < 0.99 else StoreDatabaseDeleted())]
 
-    def _chunk(self, database: str, held: Held) -> StoreChunk:
-        end = held.end(database)
+    def _chunk(self, database_id: str, held: Held) -> StoreChunk:
+        end = held.end(database_id)
         last = self._random.random() < 0.7
         size = self._random.choice((512, 1024, 4096))
         if held.chunks and not held.chunks[-1][1]:
@@ -269,7 +271,7 @@ class Writer:
         epoch = max(held.promised, end.epoch)
         return make_chunk(end, epoch=epoch, sequence=end.sequence + 1, number=0, last=last, size=size)
 
-    def _confirm(self, database: str, held: Held) -> list[JournalChange]:
+    def _confirm(self, database_id: str, held: Held) -> list[JournalChange]:
         assert held.committed is not None
         above = [
             position
@@ -295,9 +297,12 @@ class Writer:
             return [StoreLogBase(LogBase(position, held.members, ((1, 1),), 5))]
         return [StoreLogBase(LogBase(self._random.choice(whole), held.members))] if whole else []
 
-    def _cut(self, database: str, held: Held) -> list[JournalChange]:
+    def _cut(self, database_id: str, held: Held) -> list[JournalChange]:
         assert held.committed is not None
-        positions = [held.base or initial_bookmark(database), *(position for position, _, _ in held.chunks)]
+        positions = [
+            held.base or empty_log_bookmark(database_id),
+            *(position for position, _, _ in held.chunks),
+        ]
         cuttable = positions[positions.index(held.committed) : -1]
         return [StoreLogTruncation(self._random.choice(cuttable))] if cuttable else []
 
@@ -318,7 +323,7 @@ def first_needed(states: Iterable[PersistentLogState], newest: int) -> int:
 
 
 def checkpoint_of(
-    states: Iterable[PersistentLogState], first: int, deleted: Iterable[CheckpointEntry] = ()
-) -> Checkpoint:
+    states: Iterable[PersistentLogState], first: int, deleted: Iterable[DatabaseCheckpointEntry] = ()
+) -> JournalCheckpoint:
     """Return a checkpoint that replaces the segments before `first`. They must hold no chunk of these logs."""
-    return Checkpoint(first, (*(make_checkpoint_entry(state, first) for state in states), *deleted))
+    return JournalCheckpoint(first, (*(make_checkpoint_entry(state, first) for state in states), *deleted))

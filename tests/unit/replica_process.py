@@ -177,13 +177,13 @@ def play(scenario: Scenario, fatal: int, said: int, go: int) -> None:
     for step in scenario.steps:
         match step:
             case Step(op="append"):
-                file.append(step.chunks, step.encoded)
+                file.append_log_chunks(step.chunks, step.encoded)
             case Step(op="publish", position=Bookmark() as position):
                 counter.say(said, f"publishing {position}\n")
-                file.publish(position)
+                file.make_visible_to_readers(position)
                 counter.say(said, f"published {position}\n")
             case Step(op="cut", position=Bookmark() as position):
-                file.truncate(position)
+                file.discard_log_chunks_after(position)
             case Step(op="checkpoint"):
                 file.checkpoint()
             case Step(op="arm"):

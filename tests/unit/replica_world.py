@@ -23,7 +23,7 @@ from raylite.actors.storage.files import WalFileOperations
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.query import Value
 
 DATABASE = "d0c"
@@ -107,7 +107,7 @@ class Primary:
 
     @property
     def tail(self) -> Bookmark:
-        return self.entries[-1].position if self.entries else initial_bookmark(DATABASE)
+        return self.entries[-1].position if self.entries else empty_log_bookmark(DATABASE)
 
     def state(self, position: Bookmark) -> str:
         for entry in self.entries:
@@ -132,7 +132,7 @@ class Primary:
     def checkpoint(self) -> None:
         frames, copied = self.connection.wal_checkpoint()
         assert frames == copied
-        self.reader.on_checkpoint()
+        self.reader.reset_used_wal_bytes()
 
     def close(self) -> None:
         self.reader.close()
@@ -219,12 +219,12 @@ class Copy:
 
     def append(self, *entries: Entry) -> None:
         for entry in entries:
-            self.file.append(entry.chunks, entry.encoded)
+            self.file.append_log_chunks(entry.chunks, entry.encoded)
 
     def apply(self, *entries: Entry) -> None:
         for entry in entries:
             self.append(entry)
-            self.file.publish(entry.position)
+            self.file.make_visible_to_readers(entry.position)
 
     def near(self, name: str = "idle") -> Connection:
         """A reader of this process."""
@@ -241,7 +241,7 @@ class Copy:
 
     def check(self, *, whole: bool = False) -> None:
         """Readers here and there see what is published and nothing else."""
-        expected = self.primary.state(self.file.published_position)
+        expected = self.primary.state(self.file.reader_visible_position)
         assert state_of(self.near()) == expected
         assert self.process.ask("state", self.far()) == expected
         if whole:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import msgspec
 from tests.unit.virtual_loop import now
 
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Error, NoReply, Unreachable
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import (
@@ -28,7 +28,7 @@ from raylite.policies.query import (
 from raylite.policies.routing import Candidate
 from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 from raylite.router.query.router import Router
 
 DATABASE = "0123456789abcdef"
@@ -104,12 +104,12 @@ class World:
     def database(self, seconds: float = 30.0) -> AsyncDatabase:
         return AsyncDatabase(self.router(), DATABASE, self, seconds)
 
-    def replica_file(self, route: Route) -> None:
+    def local_replica_file(self, route: DatabaseRoute) -> None:
         """There is no copy on this node."""
 
     # AdminOperations
 
-    async def describe(self) -> DatabaseInfo:
+    async def fetch_database_info(self) -> DatabaseInfo:
         return DatabaseInfo(NAME, DATABASE, "enam", ("weur", "apac"), ())
 
     async def bookmark_at_time(self, time_us: int) -> str:
@@ -136,7 +136,7 @@ class World:
     def send_read_blocking(self, actor: str, query: Query, seconds: float) -> None:
         """The event loop asks."""
 
-    def cancel(self, actors: Sequence[str], number: int) -> None:
+    def cancel_query(self, actors: Sequence[str], number: int) -> None:
         self.ended.append((*actors, number))
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
@@ -186,34 +186,36 @@ class World:
 
     # Directory
 
-    def cached_route(self, name: str) -> Route | None:
+    def cached_route(self, name: str) -> DatabaseRoute | None:
         if self.route_delay or self.route_error is not None:
             return None
         self.routed += 1
         return self._route()
 
-    async def get_route(self, name: str) -> Route:
+    async def get_route(self, name: str) -> DatabaseRoute:
         self.routed += 1
         await asyncio.sleep(self.route_delay)
         if self.route_error is not None:
             raise self.route_error
         return self._route()
 
-    def _route(self) -> Route:
+    def _route(self) -> DatabaseRoute:
         copies = [
             Candidate(NEAR, "weur"),
             Candidate(FAR, "apac"),
             Candidate(self.primary, "enam", primary=True),
         ]
-        return Route.from_candidates(self.database_id, self.primary, copies, self.policy, "weur")
+        return DatabaseRoute.from_candidate_actors(
+            self.database_id, self.primary, copies, self.policy, "weur"
+        )
 
-    async def wait_for_route_change(self, name: str, failed: Route | None, seconds: float) -> None:
+    async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
     def on_database_reachable_again(self, name: str) -> None:
         """Lookups have no budget here."""
 
-    def request_on_demand_replica(self, name: str, route: Route) -> None:
+    def request_on_demand_replica(self, name: str, route: DatabaseRoute) -> None:
         """No replica starts on demand here."""
 
     async def report_unresponsive_primary(self, name: str) -> None:
@@ -237,7 +239,7 @@ def meta(*, changes: int, changed_db: bool) -> StatementMeta:
 
 def mark(sequence: int) -> str:
     """A bookmark of the database's history."""
-    return str(msgspec.structs.replace(initial_bookmark(DATABASE), epoch=1, sequence=sequence))
+    return str(msgspec.structs.replace(empty_log_bookmark(DATABASE), epoch=1, sequence=sequence))
 
 
 def failed(error: Error, sequence: int | None = None) -> Failure:

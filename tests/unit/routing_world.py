@@ -13,7 +13,7 @@ from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.routing.routing import Routing
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import DatabaseNotFound, Unreachable
-from raylite.policies.hosting import GuestBookmarks
+from raylite.policies.hosting import HostedActorBookmarkChanges
 from raylite.policies.query import Answer, Mode, Query, Statement
 from raylite.policies.quorum import Members
 from raylite.policies.regions import Regions
@@ -55,9 +55,9 @@ class World:
         self.calls = Counter[str]()
         self.routes_sent, self.version, self.kept, self.lose_response = 0, 0, b"", False
         self._told: dict[str, dict[str, str]] = {}
-        self.peers = PeerActorClient(self.call_process)
+        self.actor_client = PeerActorClient(self.call_process)
         self.routing = Routing(self)
-        self.runtime = Runtime(Settings("system", "", b"", Regions()), peers=self.peers)
+        self.runtime = Runtime(Settings("system", "", b"", Regions()), peers=self.actor_client)
         self.caller = self.runtime.transport_for_region("weur")
 
     async def publish(self, *entries: DatabaseEntry, gone: tuple[str, ...] = ()) -> None:
@@ -86,7 +86,7 @@ class World:
         return None
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer:
-        name, host = actor.split(":")[1], self.peers.host_of(actor)
+        name, host = actor.split(":")[1], self.actor_client.cached_host_of_actor(actor)
         if name in self.asleep or host in self.down or host != self.catalogue[name].hosts_by_actor[actor]:
             raise Unreachable(actor, "refused")
         return Answer([], "", actor, "enam", True, False)
@@ -108,7 +108,7 @@ class World:
             return result
         if method == "status":
             return ActorStatus(actor, "role", "region", 1, "state", bookmark=self.positions[actor])
-        if method == "changed_bookmarks":
+        if method == "poll_changed_log_positions":
             return self._bookmarks(actor, arguments[1])
         if method in ("wake", "lookup"):
             if arguments[0] not in self.catalogue:
@@ -118,11 +118,13 @@ class World:
             return self.catalogue[arguments[0]]
         return None
 
-    def _bookmarks(self, host: str, version: int) -> GuestBookmarks:
+    def _bookmarks(self, host: str, version: int) -> HostedActorBookmarkChanges:
         hosts = (pair for one in self.catalogue.values() for pair in one.hosts_by_actor.items())
         now = {actor: self.positions.get(actor, "") for actor, where in hosts if where == host}
         before, self._told[host] = self._told.get(host, {}) if version else {}, now
-        return GuestBookmarks("source", version + 1, {k: v for k, v in now.items() if before.get(k) != v})
+        return HostedActorBookmarkChanges(
+            "source", version + 1, {k: v for k, v in now.items() if before.get(k) != v}
+        )
 
     async def store_routing_policy(self, policy: bytes) -> None:
         self.kept = policy
@@ -130,7 +132,7 @@ class World:
     async def load_routing_policy(self) -> bytes:
         return self.kept
 
-    def crash(self, error: BaseException) -> None:
+    def crash_and_restart_actor(self, error: BaseException) -> None:
         raise error
 
 

@@ -7,14 +7,14 @@ from collections.abc import Callable, Coroutine
 
 import uvloop
 
-from raylite.actors.core.messages import Append
+from raylite.actors.core.messages import AppendRequest
 from raylite.actors.stream.handshake import Identity, derive_auth_key
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 
 KEY = derive_auth_key(b"token", "system")
 DIALLER = Identity("primary:shop", "weur", KEY)
 LISTENER = Identity("follower:1", "enam", KEY)
-PLACE = initial_bookmark("db")
+PLACE = empty_log_bookmark("db")
 Body = Callable[[], Coroutine[None, None, None]]
 Run = Callable[[Body], None]
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
@@ -55,9 +55,9 @@ async def after(seconds: float) -> None:
     await passed.wait()
 
 
-def append(number: int, size: int = 0) -> Append:
+def append(number: int, size: int = 0) -> AppendRequest:
     """A message with `size` bytes of pieces."""
-    return Append("db", "i", number, 1, "dir", PLACE, [bytes(size)] if size else [], PLACE, PLACE)
+    return AppendRequest("db", "i", number, 1, "dir", PLACE, [bytes(size)] if size else [], PLACE, PLACE)
 
 
 LARGE = append(1, 1 << 20)

@@ -37,7 +37,7 @@ def kubernetes(kind):
 def storage_nodes(node_types):
     """Return the nodes that raylite takes when every group has its largest size."""
     nodes = [
-        Node(f"{name}/{number}", one["labels"][REGION_LABEL], storage_label={"true": True}.get(label))
+        Node(f"{name}/{number}", one["labels"][REGION_LABEL], storage_opt_in_label={"true": True}.get(label))
         for name, one in node_types.items()
         for label in [one["labels"].get(STORAGE_NODE_LABEL)]
         for number in range(one.get("max_workers") or 1)

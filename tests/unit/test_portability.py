@@ -86,7 +86,7 @@ def test_emulation_reaches_a_child_that_skips_site():
 import os, sys
 sys.path = sys.argv[1:]
 from raylite.actors.platform import machine
-print(machine._kernel.__name__, hasattr(os, "fdatasync"), end=" ")
+print(machine._os_system_calls.__name__, hasattr(os, "fdatasync"), end=" ")
 print(len(machine.current_machine.boot_id()), machine.current_machine.file_descriptor_limit() > 256)
 try:
     exec("open('/proc/self/stat')", {"__name__": "raylite.example"})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylite.policies.metrics import METRICS
+from raylite.policies.metrics import METRIC_INFO_BY_NAME
 from tools.reference.markdown import page, table
 
 INTRODUCTION = """\
@@ -19,7 +19,7 @@ An [HTTP gateway](../guides/http-api.md) serves its own metrics at `/metrics`.""
 
 def render() -> str:
     """Return docs/reference/metrics.md."""
-    rows = [(f"`{name}`", *described) for name, described in METRICS.items()]
+    rows = [(f"`{name}`", *described) for name, described in METRIC_INFO_BY_NAME.items()]
     return page(
         "Metrics", "policies/metrics.py", INTRODUCTION, table(("Metric", "Reported by", "Meaning"), rows)
     )

@@ -19,13 +19,13 @@ from raylite.actors.platform.cancellation import cancelled_query_numbers
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import SEE_QUERIES_COMMAND_HINT
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.sqlite.result_limits import row_bytes
+from raylite.actors.sqlite.result_limits import estimate_row_bytes
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.idempotency import must_store_outcome
 from raylite.actors.writer.jobs import GroupCommit, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, Error, Overloaded
-from raylite.policies.features.calls import Call, CallOutput
+from raylite.policies.features.calls import Call, FunctionCallOutput
 from raylite.policies.query import Mode, Query, Statement
 
 
@@ -91,7 +91,9 @@ class FunctionCallGroup(GroupCommit):
                 free_bytes -= self._run_call(job, evict_at, free_bytes)
                 now = boottime()
                 evict_at = min(
-                    evict_at, now + limits.FUNCTION_GROUP_COMMIT_WAIT_SECONDS, (now + job.queue_deadline) / 2
+                    evict_at,
+                    now + limits.FUNCTION_GROUP_COMMIT_WAIT_SECONDS,
+                    (now + job.queue_wait_deadline) / 2,
                 )
                 fits_another = free_bytes > 0 and now + limits.SLOW_QUERY_THRESHOLD_SECONDS < evict_at
                 is_open = fits_another and now < self._accepts_calls_until
@@ -127,7 +129,7 @@ class FunctionCallGroup(GroupCommit):
         call = job.query
         assert isinstance(call, Call), "the writer groups calls only with calls"
         is_in_time = horizon < min(
-            self._accepts_calls_until, job.queue_deadline - limits.SLOW_QUERY_THRESHOLD_SECONDS
+            self._accepts_calls_until, job.queue_wait_deadline - limits.SLOW_QUERY_THRESHOLD_SECONDS
         )
         is_new = (
             not call.repeated
@@ -152,10 +154,8 @@ class FunctionCallGroup(GroupCommit):
         result = file.find_result_by_idempotency_key(call)
         if result is None and call.number in cancelled_query_numbers:
             result = file.build_unexecuted_query_result(Cancelled(f"the function {call.function_name}"))
-        if result is None and boottime() >= job.queue_deadline:
-            what = (
-                f"the call timed out waiting for earlier queries on database {self._call_context.database!r}"
-            )
+        if result is None and boottime() >= job.queue_wait_deadline:
+            what = f"the call timed out waiting for earlier queries on database {self._call_context.database_name!r}"
             result = file.build_unexecuted_query_result(
                 Overloaded(what, len(self.jobs), SEE_QUERIES_COMMAND_HINT)
             )
@@ -180,12 +180,12 @@ class FunctionCallGroup(GroupCommit):
             lambda: self._is_interrupted,
         )
         try:
-            execution = run.run(job.queue_deadline, evict_at, self._peek_next_call())
+            execution = run.run(job.queue_wait_deadline, evict_at, self._peek_next_call())
         except CallEvictedFromGroupCommit:
             self.jobs_to_run_alone.append(job)
             return 0
         self._completed_calls.append((job, run, execution))
-        return row_bytes(execution.results[0].rows[0]) + recording.size_bytes
+        return estimate_row_bytes(execution.results[0].rows[0]) + recording.size_bytes
 
     def _begin_transaction(self) -> Error | None:
         error = self._primary_file.run_query_in_open_transaction(
@@ -218,7 +218,9 @@ class FunctionCallGroup(GroupCommit):
         if result.execution_result.error is None:
             for job, _, execution in runs:
                 wrote_entry = result.created_log_entry and (execution.wrote or job.query.repeated)
-                self.finished_jobs.append((job, JobResult(execution, result.position, wrote_entry)))
+                self.finished_jobs.append(
+                    (job, JobResult(execution, result.newest_seen_log_position, wrote_entry))
+                )
         elif len(runs) == 1:
             self.finished_jobs.append((runs[0][0], result))
         else:
@@ -264,7 +266,7 @@ class FunctionCallGroup(GroupCommit):
                 engine.begin_subtransaction(run.call)
                 if not run.query_recording.replay(self._primary_file):
                     return False
-                engine.end_subtransaction(keep=run.keeps_writes)
+                engine.end_subtransaction(keep=run.should_commit_writes)
         except Error:
             return False
         return True
@@ -276,7 +278,7 @@ def _result_to_store_for_retries(execution: ExecutionResult) -> ExecutionResult:
     The function's printed output is left out, and so is a large exception.
     """
     rows = execution.results[0]
-    pickled = CallOutput.from_rows(rows).pickled
+    pickled = FunctionCallOutput.from_rows(rows).pickled
     if execution.error is not None and len(pickled) > limits.OUTCOME_BYTES // 2:
         pickled = b""  # an outcome that is too large would become `OutcomeNotKept`, which reports a commit
-    return ExecutionResult([CallOutput(pickled).as_rows(rows.meta)], execution.wrote, execution.error)
+    return ExecutionResult([FunctionCallOutput(pickled).as_rows(rows.meta)], execution.wrote, execution.error)

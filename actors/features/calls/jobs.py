@@ -9,11 +9,11 @@ from raylite.actors.features.calls.pool import FunctionProcess
 from raylite.actors.features.calls.run import FunctionCallContext
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.actors.writer.jobs import GroupCommit, RequeueCallback, WriteJob
+from raylite.actors.writer.jobs import GroupCommit, RequeueWaitingJobsCallback, WriteJob
 from raylite.actors.writer.queries import QueryJob
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, UnsupportedVersion
-from raylite.policies.features.calls import PYTHON_VERSION, Call, CallFailure, CallOutput
+from raylite.policies.features.calls import PYTHON_VERSION, Call, FunctionCallFailure, FunctionCallOutput
 from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
 
 
@@ -25,7 +25,7 @@ class FunctionCallJobFactory:
 
     def __init__(self, context: FunctionCallContext) -> None:
         self.call_context = context
-        self._on_process_available: RequeueCallback | None = None
+        self._on_process_available: RequeueWaitingJobsCallback | None = None
 
     def create_job(self, call: Query, arrived: float, seconds: float) -> WriteJob:
         """Return the write job that runs a user's function.
@@ -46,7 +46,7 @@ class FunctionCallJobFactory:
         )  # fmt: skip
         return QueryJob(key_check, arrived, seconds)
 
-    def try_acquire_process(self, wake: RequeueCallback) -> FunctionProcess | None:
+    def try_acquire_process(self, wake: RequeueWaitingJobsCallback) -> FunctionProcess | None:
         """Return a free process to run functions in. If there is none, return None and call `wake` later."""
         self._on_process_available = wake
         return self.call_context.process_pool.try_acquire(wake)
@@ -78,7 +78,7 @@ class FunctionCallJob(WriteJob):
         jobs: Sequence[WriteJob],
         file: PrimaryDatabaseFile,
         refusal: Error | None,
-        wake: RequeueCallback,
+        wake: RequeueWaitingJobsCallback,
     ) -> GroupCommit | None:
         """Return a group that runs the function calls in one transaction, or None if no child process is free."""
         process = self._job_factory.try_acquire_process(wake)
@@ -90,15 +90,17 @@ class FunctionCallJob(WriteJob):
 
     def describe_resource_wait_timeout(self) -> str:
         """Return the error text for a call that timed out while it waited for a process to run its function."""
-        database = self._job_factory.call_context.database
-        return f"the call on database {database!r} timed out waiting for a process to run its function"
+        database_name = self._job_factory.call_context.database_name
+        return f"the call on database {database_name!r} timed out waiting for a process to run its function"
 
     def add_failure_details(self, failure: Failure, execution: ExecutionResult) -> Failure:
         """Return the failure response with the exception and printed output of the user's function added."""
         if not execution.results:
             return failure
-        returned = CallOutput.from_rows(execution.results[0])
-        return CallFailure(failure.error, failure.fields, failure.bookmark, returned)
+        returned = FunctionCallOutput.from_rows(execution.results[0])
+        return FunctionCallFailure(
+            failure.error_class_name, failure.error_arguments, failure.bookmark, returned
+        )
 
 
 def _reason_to_refuse_call(call: Call, config: Config) -> Error | None:

@@ -38,7 +38,7 @@ class FunctionProcess:
     """
 
     def __init__(self, child: ChildProcessHandle) -> None:
-        self.os_process, self.channel = child, MessageChannel(child, FROM_PROCESS_CODEC)
+        self.os_process, self.message_channel = child, MessageChannel(child, FROM_PROCESS_CODEC)
         self.is_closed = False
         self.call_started_in_advance: Call | None = None
         self.resident_bytes, self.memory_measured_at = 0, 0.0
@@ -65,7 +65,7 @@ class FunctionProcessPool:
             ProcessAvailableCallback, tuple[FunctionProcess, asyncio.TimerHandle]
         ] = {}
         self._process_count = self._starting_process_count = 0
-        self._idle_timer: asyncio.TimerHandle | None = None
+        self._idle_process_stop_timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
     def try_acquire(self, borrower: ProcessAvailableCallback) -> FunctionProcess | None:
@@ -103,8 +103,10 @@ class FunctionProcessPool:
             self._loop.call_soon(borrower, None)
         else:
             self._idle_processes.append((used, boottime()))
-            if self._idle_timer is None:
-                self._idle_timer = self._loop.call_later(limits.CALL_IDLE_SECONDS, self._end_idle_processes)
+            if self._idle_process_stop_timer is None:
+                self._idle_process_stop_timer = self._loop.call_later(
+                    limits.CALL_IDLE_SECONDS, self._end_idle_processes
+                )
 
     def cancel_wait(self, borrower: ProcessAvailableCallback) -> None:
         """Remove the borrower from the wait queue, and release any process that was reserved for it."""
@@ -120,8 +122,8 @@ class FunctionProcessPool:
         self._callbacks_awaiting_process.clear()
         for borrower in [*self._processes_reserved_for_waiters]:
             self.cancel_wait(borrower)
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
+        if self._idle_process_stop_timer is not None:
+            self._idle_process_stop_timer.cancel()
         while self._idle_processes:
             self._discard_process(self._idle_processes.pop()[0])
         deadline = boottime() + limits.STUCK_SECONDS
@@ -133,7 +135,7 @@ class FunctionProcessPool:
         self._process_count -= 1
 
     def _end_idle_processes(self) -> None:
-        self._idle_timer, now = None, boottime()
+        self._idle_process_stop_timer, now = None, boottime()
         while (
             self._idle_processes
             and self._idle_processes[0][1] + limits.CALL_IDLE_SECONDS <= now + PIPE_POLL_SECONDS
@@ -141,7 +143,7 @@ class FunctionProcessPool:
             self._discard_process(self._idle_processes.pop(0)[0])
         if self._idle_processes:
             seconds = self._idle_processes[0][1] + limits.CALL_IDLE_SECONDS - now
-            self._idle_timer = self._loop.call_later(seconds, self._end_idle_processes)
+            self._idle_process_stop_timer = self._loop.call_later(seconds, self._end_idle_processes)
 
     def _start_process_if_needed(self) -> None:
         if (
@@ -183,7 +185,7 @@ class FunctionProcessPool:
                 raise TimeoutError
 
         with contextlib.suppress(OSError, EOFError, ValueError, Error):
-            new.channel.receive(check)
+            new.message_channel.receive(check)
             return new
         reason = f"it ended with {describe_exit_status(new.close())} before it was ready"
         return Unreachable(

@@ -1,10 +1,12 @@
 """The messages between a primary and a function's process.
 
-The process sends `Ready` once. For each `Invoke` it then sends any number of `Step` and `Printed`, and one `Finished`.
-The primary responds to a `Step` with an `Answer` or a `Failure`. Pickles are opaque bytes to the primary.
+The process sends `ProcessReadyMessage` once. For each `RunFunctionRequest` it then sends any number of
+`FunctionQueryRequest` and `PrintedOutputMessage`, and one `FunctionFinishedMessage`. The primary responds to a
+`FunctionQueryRequest` with an `Answer` or a `Failure`. Pickles are opaque bytes to the primary.
 
-An `Invoke` that arrives just before an `Answer` offers the next call. The process starts that call without a further
-message if `Finished.starts_next_call` says so, which saves one round trip for each call of a group.
+An `RunFunctionRequest` that arrives just before an `Answer` offers the next call. The process starts that call without
+a further message if `FunctionFinishedMessage.starts_next_call` says so, which saves one round trip for each call of a
+group.
 """
 
 from __future__ import annotations
@@ -21,26 +23,26 @@ SHORT_CALL_THRESHOLD_SECONDS: Final = 0.005
 """A user's function that ends within this time is assumed to have used little memory, and delayed no other call."""
 
 
-class Invoke(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The primary's request that a child process run a user's pickled function, with a timeout of `seconds`.
+class RunFunctionRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The primary's request that a child process run a user's pickled function, with a timeout of `timeout_seconds`.
 
     The other fields are copied from the client's `Call`.
     """
 
-    database: str
+    database_name: str
     database_id: str
     pickled_function: bytes
     function_digest: bytes
     pickled_arguments: bytes
-    session_counters: tuple[int, int]
-    seconds: float
+    last_rowid_and_changes: tuple[int, int]
+    timeout_seconds: float
 
 
-class Ready(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class ProcessReadyMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The process's first message: it has imported its modules, and can run a function."""
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class FunctionQueryRequest(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A message in which a user's function asks the primary to run a query in the call's transaction.
 
     See `Query` for the fields.
@@ -49,23 +51,23 @@ class Step(msgspec.Struct, frozen=True, array_like=True, tag=True):
     query_mode: Mode
     statements: tuple[Statement, ...]
     seconds: float
-    session_counters: tuple[int, int]
+    last_rowid_and_changes: tuple[int, int]
 
 
-class Printed(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class PrintedOutputMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """A function's output to `sys.stdout` or `sys.stderr`. It is sent at once, because the process may be killed."""
 
     data: bytes
     is_stderr: bool
 
 
-class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class FunctionFinishedMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The process's message that the function has returned or raised.
 
     Attributes:
-        pickled_result: The pickled return value or exception. See `CallOutput`.
-        keeps_writes: Whether its writes are to be kept.
-        session_counters: The session's `last_insert_rowid()` and `changes()` after the function.
+        pickled_result: The pickled return value or exception. See `FunctionCallOutput`.
+        should_commit_writes: Whether its writes are to be kept.
+        last_rowid_and_changes: The session's `last_insert_rowid()` and `changes()` after the function.
         failure: The reason, traceback and advice of a `FunctionError`, or None if the function returned.
         is_out_of_memory: Whether the failure was a `MemoryError`.
         must_end_process: Whether the process must not run another function, because this one left a thread behind.
@@ -73,16 +75,18 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """
 
     pickled_result: bytes
-    keeps_writes: bool
-    session_counters: tuple[int, int]
+    should_commit_writes: bool
+    last_rowid_and_changes: tuple[int, int]
     failure: tuple[str, str, str] | None = None
     is_out_of_memory: bool = False
     must_end_process: bool = False
     starts_next_call: bool = False
 
 
-MessageToProcess = Invoke | Answer | Failure
-MessageFromProcess = Ready | Step | Printed | Finished
+MessageToProcess = RunFunctionRequest | Answer | Failure
+MessageFromProcess = (
+    ProcessReadyMessage | FunctionQueryRequest | PrintedOutputMessage | FunctionFinishedMessage
+)
 
 _MSGPACK_ENCODER: Final = msgspec.msgpack.Encoder()
 _MESSAGE_NAME_IN_ERRORS: Final = "a function's query or result"

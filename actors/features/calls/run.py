@@ -12,10 +12,10 @@ from raylite.actors.features.calls.pool import FunctionProcess, FunctionProcessP
 from raylite.actors.features.calls.process import describe_exit_status
 from raylite.actors.features.calls.protocol import (
     SHORT_CALL_THRESHOLD_SECONDS,
-    Finished,
-    Invoke,
-    Printed,
-    Step,
+    FunctionFinishedMessage,
+    FunctionQueryRequest,
+    PrintedOutputMessage,
+    RunFunctionRequest,
 )
 from raylite.actors.features.calls.recording import QueryRecording
 from raylite.actors.platform.cancellation import cancelled_query_numbers
@@ -36,7 +36,7 @@ from raylite.policies.errors import (
     PartlyApplied,
     TransactionLost,
 )
-from raylite.policies.features.calls import Call, CallOutput
+from raylite.policies.features.calls import Call, FunctionCallOutput
 from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta, error_to_failure
 
 FUNCTION_CALL_TRANSACTION_ID: Final = b"calls"
@@ -54,8 +54,8 @@ _MEMORY_LIMIT_ADVICE: Final = "Process less data in each call, or raise the `fun
 class FunctionCallContext:
     """The database name, primary name, region, settings and process pool with which a primary runs users' functions."""
 
-    database: str
-    actor_name: str
+    database_name: str
+    primary_actor_name: str
     region: str
     config: Config
     process_pool: FunctionProcessPool
@@ -81,7 +81,7 @@ class FunctionCallRunner:
         is_interrupted: Returns whether the primary is stopping.
 
     Attributes:
-        keeps_writes: Whether the call's savepoint was released rather than rolled back.
+        should_commit_writes: Whether the call's savepoint was released rather than rolled back.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class FunctionCallRunner:
             refusal,
             is_interrupted,
         )
-        self.keeps_writes = self._has_written = False
+        self.should_commit_writes = self._has_written = False
         self._last_rowid_and_changes = call.recalls or (0, 0)
         self._printed_output = bytearray(), bytearray()
         self._started_at = self._times_out_at = self._evict_from_group_commit_at = 0.0
@@ -125,22 +125,22 @@ class FunctionCallRunner:
             try:
                 pickled, error = self._decide_call_result(self._serve_function_queries(following))
             finally:
-                engine.end_subtransaction(keep=self.keeps_writes)
+                engine.end_subtransaction(keep=self.should_commit_writes)
         except Error as raised:
-            pickled, error, self.keeps_writes = b"", raised.with_traceback(None), False
-        wrote = self.keeps_writes and self._has_written
+            pickled, error, self.should_commit_writes = b"", raised.with_traceback(None), False
+        wrote = self.should_commit_writes and self._has_written
         meta = StatementMeta(
             self._sql_duration_ms, self._changed_row_count, self._last_rowid_and_changes[0], wrote,
             engine.last_known_database_bytes, self._rows_read,
             self._rows_written, self._last_rowid_and_changes[1],
         )  # fmt: skip
         return ExecutionResult(
-            [CallOutput(pickled, *map(bytes, self._printed_output)).as_rows(meta)], wrote, error
+            [FunctionCallOutput(pickled, *map(bytes, self._printed_output)).as_rows(meta)], wrote, error
         )
 
-    def _serve_function_queries(self, following: Call | None) -> Finished:
+    def _serve_function_queries(self, following: Call | None) -> FunctionFinishedMessage:
         """Start the user's function in the child process, and execute the queries that it sends until it ends."""
-        call, channel = self.call, self._process.channel
+        call, message_channel = self.call, self._process.message_channel
         is_started, self._process.call_started_in_advance = (
             self._process.call_started_in_advance is call,
             None,
@@ -148,17 +148,19 @@ class FunctionCallRunner:
         offer = () if following is None else (self._build_invoke_message(following, following.seconds),)
         try:
             if not is_started:
-                channel.send(
+                message_channel.send(
                     self._build_invoke_message(call, self._times_out_at - self._started_at),
                     check=self._raise_if_must_stop,
                 )
-            while not isinstance(message := channel.receive(self._raise_if_must_stop), Finished):
-                if isinstance(message, Step) and message.query_mode in _ALLOWED_QUERY_MODES:
+            while not isinstance(
+                message := message_channel.receive(self._raise_if_must_stop), FunctionFinishedMessage
+            ):
+                if isinstance(message, FunctionQueryRequest) and message.query_mode in _ALLOWED_QUERY_MODES:
                     response = self._run_function_query(message)
                     self._raise_if_must_stop()
-                    channel.send(*offer, response, check=self._raise_if_must_stop)
+                    message_channel.send(*offer, response, check=self._raise_if_must_stop)
                     offer = ()
-                elif isinstance(message, Printed):
+                elif isinstance(message, PrintedOutputMessage):
                     self._append_printed_output(message)
                     self._raise_if_must_stop()
                 else:
@@ -181,10 +183,10 @@ class FunctionCallRunner:
             raise
         return message
 
-    def _build_invoke_message(self, call: Call, seconds: float) -> Invoke:
+    def _build_invoke_message(self, call: Call, seconds: float) -> RunFunctionRequest:
         recalls = call.recalls or (0, 0)
-        return Invoke(
-            self._call_context.database,
+        return RunFunctionRequest(
+            self._call_context.database_name,
             call.database,
             call.pickled_function,
             call.function_digest,
@@ -193,18 +195,18 @@ class FunctionCallRunner:
             seconds,
         )
 
-    def _run_function_query(self, step: Step) -> Answer | Failure:
+    def _run_function_query(self, step: FunctionQueryRequest) -> Answer | Failure:
         if self._fatal_error is not None:
             return error_to_failure(self._fatal_error)
         if self._error_that_caused_rollback is not None:
             reason = f"a statement failed: {self._error_that_caused_rollback.summary}"
-            return error_to_failure(TransactionLost(self._call_context.database, reason))
+            return error_to_failure(TransactionLost(self._call_context.database_name, reason))
         call, now = self.call, boottime()
         seconds = min(self._times_out_at - now, self._evict_from_group_commit_at - now, step.seconds)
         query = Query(
             call.database, step.query_mode, step.statements, "", seconds, number=call.number,
             transaction=FUNCTION_CALL_TRANSACTION_ID,
-            step=1, recalls=step.session_counters,
+            step=1, recalls=step.last_rowid_and_changes,
         )  # fmt: skip
         execution = self._primary_file.run_query_in_open_transaction(query, self._error_if_write_attempted)
         if self._primary_file.engine.in_transaction:
@@ -216,7 +218,7 @@ class FunctionCallRunner:
             return Answer(
                 execution.results,
                 "",
-                self._call_context.actor_name,
+                self._call_context.primary_actor_name,
                 self._call_context.region,
                 True,
                 execution.wrote,
@@ -236,7 +238,7 @@ class FunctionCallRunner:
         self._rows_read += meta.rows_read or 0
         self._rows_written += meta.rows_written or 0
 
-    def _append_printed_output(self, printed: Printed) -> None:
+    def _append_printed_output(self, printed: PrintedOutputMessage) -> None:
         free_bytes = limits.CALL_OUTPUT_BYTES - sum(map(len, self._printed_output))
         if free_bytes >= 0:
             output = self._printed_output[printed.is_stderr]
@@ -246,8 +248,8 @@ class FunctionCallRunner:
                 else printed.data[:free_bytes] + _OUTPUT_TRUNCATED_NOTICE
             )
 
-    def _decide_call_result(self, finished: Finished) -> tuple[bytes, Error | None]:
-        """Set `keeps_writes` for a finished function. Return its pickled result, and its error or None.
+    def _decide_call_result(self, finished: FunctionFinishedMessage) -> tuple[bytes, Error | None]:
+        """Set `should_commit_writes` for a finished function. Return its pickled result, and its error or None.
 
         Raise if the call must fail regardless: a query had a fatal error, the result is too large, or the
         writes to keep were rolled back or violate a foreign key.
@@ -257,15 +259,18 @@ class FunctionCallRunner:
         size, limit = len(finished.pickled_result), self._call_context.config.result_bytes
         if finished.failure is None and size > limit:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
-        if finished.keeps_writes and self._error_that_caused_rollback is not None:
+        if finished.should_commit_writes and self._error_that_caused_rollback is not None:
             raise self._error_that_caused_rollback
-        if finished.keeps_writes and self._primary_file.engine.has_deferred_foreign_key_violation:
+        if finished.should_commit_writes and self._primary_file.engine.has_deferred_foreign_key_violation:
             raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
-        self.keeps_writes, self._last_rowid_and_changes = finished.keeps_writes, finished.session_counters
+        self.should_commit_writes, self._last_rowid_and_changes = (
+            finished.should_commit_writes,
+            finished.last_rowid_and_changes,
+        )
         if finished.failure is None:
             return finished.pickled_result, None
         error = FunctionError(self.call.function_name, *finished.failure)
-        if self.keeps_writes and self._has_written:
+        if self.should_commit_writes and self._has_written:
             kept = "The function had called `commit`, so its writes were committed."
             return finished.pickled_result, PartlyApplied(type(error).__name__, error.summary, kept)
         return finished.pickled_result, error
@@ -301,7 +306,7 @@ class FunctionCallRunner:
             what = f"the memory of the function {self.call.function_name}"
             raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_LIMIT_ADVICE)
 
-    def _check_process_after_call(self, finished: Finished) -> None:
+    def _check_process_after_call(self, finished: FunctionFinishedMessage) -> None:
         """Raise `LimitExceeded` if the user's function, which has just ended, exceeded its memory limit.
 
         Otherwise kill its process if it left a thread running, or more than half of that limit in use.

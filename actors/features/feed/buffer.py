@@ -14,7 +14,7 @@ import msgspec
 from raylite.actors.platform.machine import describe_exception
 from raylite.policies import limits
 from raylite.policies.errors import StorageFull
-from raylite.policies.features.feed import FeedEntry, FeedTable, TableHeaderEntry
+from raylite.policies.features.feed import ChangeFeedEntry, FeedTable, TableHeaderEntry
 
 _MSGPACK_ARRAY_HEADER: Final = struct.Struct(">BI")
 _MSGPACK_ARRAY_32_MARKER: Final = 0xDD
@@ -22,7 +22,7 @@ _MSGPACK_ARRAY_32_MARKER: Final = 0xDD
 _SPILLED_PART_HEADER: Final = struct.Struct(">?I")
 
 
-class ChangeBuffer:
+class ChangeFeedBuffer:
     """Buffers change feed entries as encoded records: the newest in memory, and the others in a temporary file.
 
     A record has at most `MAX_CHANGE_FEED_ROW_BYTES`, unless it holds a single change. Such a record is split into parts
@@ -41,7 +41,7 @@ class ChangeBuffer:
     def __bool__(self) -> bool:
         return self._record_entry_count > 0
 
-    def add(self, entry: FeedEntry, table: FeedTable | None = None) -> None:
+    def add(self, entry: ChangeFeedEntry, table: FeedTable | None = None) -> None:
         """Append a change feed entry. `table` is required for a `RowChangeEntry`.
 
         Raises `StorageFull` if the temporary file cannot be written.
@@ -64,7 +64,7 @@ class ChangeBuffer:
         self._record_entry_count += entries
         self._table_of_last_change = table
 
-    def parts(self) -> Iterator[tuple[bytes, bool]]:
+    def encoded_record_parts(self) -> Iterator[tuple[bytes, bool]]:
         """Yield the buffered records in order, as parts of at most `MAX_CHANGE_FEED_ROW_BYTES`.
 
         Each part comes with a flag that is True if the next part belongs to the same record. Raises
@@ -81,7 +81,7 @@ class ChangeBuffer:
 
     def clear(self) -> None:
         """Discard all entries."""
-        self._start_record()
+        self._reset_in_memory_record()
         spool, self._spill_file = self._spill_file, None
         if spool is not None:
             with contextlib.suppress(OSError):  # on a full disk, closing fails to write the buffered bytes
@@ -103,9 +103,9 @@ class ChangeBuffer:
             for part, continues in self._split_record_into_parts():
                 self._spill_file.write(_SPILLED_PART_HEADER.pack(continues, len(part)))
                 self._spill_file.write(part)
-        self._start_record()
+        self._reset_in_memory_record()
 
-    def _start_record(self) -> None:
+    def _reset_in_memory_record(self) -> None:
         self._in_memory_record, self._record_entry_count, self._table_of_last_change = bytearray(), 0, None
 
     @contextlib.contextmanager

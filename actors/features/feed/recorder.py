@@ -11,14 +11,14 @@ from typing import Final, cast
 import apsw
 import msgspec
 
-from raylite.actors.features.feed.buffer import ChangeBuffer
+from raylite.actors.features.feed.buffer import ChangeFeedBuffer
 from raylite.actors.features.feed.rows import PreupdateRowCorrector
 from raylite.actors.features.feed.store import ChangeFeedStore
 from raylite.actors.features.feed.tables import FeedSettingsPlanner, TableRename
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.authorizer import DDL_KEYWORDS
-from raylite.actors.sqlite.engine import Engine, TransactionCallback
+from raylite.actors.sqlite.engine import Engine, WriteTransactionBody
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL
 from raylite.policies import limits
@@ -37,7 +37,7 @@ from raylite.policies.sql.tokens import first_word, quote_identifier
 _EMPTY_FEED_SETTINGS: Final = FeedSettings()
 
 
-class ChangeRecorder(EngineExtension):
+class ChangeFeedRecorder(EngineExtension):
     """Collects changes through SQLite's preupdate hook, and appends them to the feed before their transaction commits.
 
     Nothing is pending between queries, so savepoints need no further care. If a write path ever skips `after_write`, a
@@ -47,18 +47,18 @@ class ChangeRecorder(EngineExtension):
     """
 
     def __init__(self, engine: Engine) -> None:
-        self._connection, self._internal_sql, self._query_deadline = (
+        self._connection, self._internal_sql_runner, self._query_deadline = (
             engine.connection,
-            engine.internal_sql,
+            engine.internal_sql_runner,
             engine.deadline,
         )
-        self._feed_store, self._settings_planner = (
-            ChangeFeedStore(engine.connection, engine.internal_sql),
-            FeedSettingsPlanner(engine.internal_sql),
+        self._feed_store, self._feed_settings_planner = (
+            ChangeFeedStore(engine.connection, engine.internal_sql_runner),
+            FeedSettingsPlanner(engine.internal_sql_runner),
         )
-        engine.tracer.change_counter = self._feed_store
+        engine.query_tracer.change_counter = self._feed_store
         engine.extension_handlers_by_sql[ALTER_FEED_SQL] = self._create_settings_change_job
-        self._change_buffer = ChangeBuffer(Path(engine.path).parent)
+        self._change_buffer = ChangeFeedBuffer(Path(engine.path).parent)
         self._preupdate_hook_error: Exception | None = None
         self._transaction_id = b""
         self._feed_settings = _EMPTY_FEED_SETTINGS
@@ -67,7 +67,7 @@ class ChangeRecorder(EngineExtension):
         self._schema_version: int | None = None
         self._has_sqlite_hooks = False
 
-    def on_open(self) -> None:
+    def on_database_opened(self) -> None:
         """Mark the cached change feed settings as stale, because the database was just opened or replaced.
 
         The settings can change without a schema change. `before_write` reads them again.
@@ -78,9 +78,10 @@ class ChangeRecorder(EngineExtension):
         """Read the change feed's settings again if the schema version has changed, as it can in a rollback."""
         if (
             self.needs_write_hooks
-            and (version := self._internal_sql.select_integer(SCHEMA_VERSION_SQL)) != self._schema_version
+            and (version := self._internal_sql_runner.select_integer(SCHEMA_VERSION_SQL))
+            != self._schema_version
         ):
-            self._apply_settings(self._feed_store.read_settings() or _EMPTY_FEED_SETTINGS, version)
+            self._apply_feed_settings(self._feed_store.read_settings() or _EMPTY_FEED_SETTINGS, version)
 
     def on_transaction_start(self) -> None:
         """Give the next changes a new transaction id in the feed, even if they share a commit with earlier ones."""
@@ -117,23 +118,26 @@ class ChangeRecorder(EngineExtension):
         On exit, it buffers an entry for each table of the feed that was created, altered or dropped.
         """
         self._read_back_last_insert()
-        before = self._settings_planner.table_names() if first_word(sql) == "ALTER" else None
+        before = self._feed_settings_planner.table_names() if first_word(sql) == "ALTER" else None
         yield
         rename = None
-        if before is not None and len(gone := before - (after := self._settings_planner.table_names())) == 1:
+        if (
+            before is not None
+            and len(gone := before - (after := self._feed_settings_planner.table_names())) == 1
+        ):
             rename = TableRename(gone.pop(), (after - before).pop())
-        settings, entries = self._settings_planner.settings_after_schema_change(
+        settings, entries = self._feed_settings_planner.settings_after_schema_change(
             self._feed_settings, sql.strip(), rename
         )
         if settings != self._feed_settings:
             self._feed_store.write_settings(settings)
-        self._apply_settings(settings, self._internal_sql.select_integer(SCHEMA_VERSION_SQL))
+        self._apply_feed_settings(settings, self._internal_sql_runner.select_integer(SCHEMA_VERSION_SQL))
         for entry in entries:
             self._change_buffer.add(entry)
             if entry.old is None and entry.new is not None:
                 self._record_existing_rows(entry.new)
 
-    def _create_settings_change_job(self, statement: Statement) -> TransactionCallback:
+    def _create_settings_change_job(self, statement: Statement) -> WriteTransactionBody:
         try:
             alteration = msgspec.json.decode(str(*statement.params[:1]), type=FeedSettingsChange)
         except msgspec.DecodeError as error:
@@ -142,9 +146,9 @@ class ChangeRecorder(EngineExtension):
 
     def _change_feed_settings(self, alteration: FeedSettingsChange) -> None:
         """Change the feed's settings within the open transaction, and trim every row beyond the retention limits."""
-        self.on_open()
+        self.on_database_opened()
         before = self._feed_store.read_settings()
-        settings, gaps = self._settings_planner.settings_after_alter_request(
+        settings, gaps = self._feed_settings_planner.settings_after_alter_request(
             before or _EMPTY_FEED_SETTINGS, alteration
         )
         if (
@@ -161,8 +165,8 @@ class ChangeRecorder(EngineExtension):
         for gap in gaps:
             self._change_buffer.add(gap)
         # Even an empty row matters. A restore to an earlier state removes it, and so invalidates later snapshots.
-        parts = self._change_buffer.parts() if gaps else [(b"", False)]
-        self._feed_store.append(transaction, parts, settings, limits.DATABASE_BYTES)
+        encoded_record_parts = self._change_buffer.encoded_record_parts() if gaps else [(b"", False)]
+        self._feed_store.append(transaction, encoded_record_parts, settings, limits.DATABASE_BYTES)
         self._change_buffer.clear()
 
     def _iter_record_parts_within_deadline(self) -> Iterator[tuple[bytes, bool]]:
@@ -170,9 +174,9 @@ class ChangeRecorder(EngineExtension):
 
         SQLite itself checks the timeout only during long statements.
         """
-        for number, part in enumerate(self._change_buffer.parts()):
+        for number, part in enumerate(self._change_buffer.encoded_record_parts()):
             if number:
-                self._query_deadline.check(machine.boottime())
+                self._query_deadline.raise_if_expired_or_interrupted(machine.boottime())
             yield part
 
     def _record_existing_rows(self, table: FeedTable) -> None:
@@ -185,18 +189,18 @@ class ChangeRecorder(EngineExtension):
         except UnicodeDecodeError:
             raise _invalid_utf8_error(table) from None
 
-    def _apply_settings(self, settings: FeedSettings, schema_version: int) -> None:
+    def _apply_feed_settings(self, settings: FeedSettings, schema_version: int) -> None:
         is_on, connection = bool(settings.tables or settings.absent), self._connection
         if is_on != self._has_sqlite_hooks:
             connection.preupdate_hook(self._on_row_change if is_on else None)
-            connection.set_commit_hook(self._has_pending_changes if is_on else None, id=ChangeRecorder)
+            connection.set_commit_hook(self._has_pending_changes if is_on else None, id=ChangeFeedRecorder)
             connection.create_scalar_function("total_changes", self._feed_store.total_changes, 0)
             # This expires the compiled statements. Without a hook, SQLite compiles DELETE to clear a table at once.
             connection.set_authorizer(connection.authorizer)
             self._has_sqlite_hooks = is_on
         known = {one.table.sql: one for one in self._preupdate_correctors_by_table.values()}
         self._preupdate_correctors_by_table = {
-            one.name: known.get(one.sql) or PreupdateRowCorrector(one, self._internal_sql)
+            one.name: known.get(one.sql) or PreupdateRowCorrector(one, self._internal_sql_runner)
             for one in settings.tables
         }
         self._feed_settings, self._schema_version, self.needs_write_hooks = settings, schema_version, is_on

@@ -28,7 +28,7 @@ class PreupdateRowCorrector:
     """
 
     def __init__(self, table: FeedTable, internal: InternalSqlRunner) -> None:
-        self.table, self._internal_sql = table, internal
+        self.table, self._internal_sql_runner = table, internal
         self._real_affinity_column_indexes: list[int] = []
         self._last_column_with_default = 0
         self._key_column_indexes: list[int] = []
@@ -56,13 +56,13 @@ class PreupdateRowCorrector:
 
     def read_stored_row(self, inserted: Row, rowid: int) -> Row:
         """Read an inserted row back from the table, with its column defaults. Call this before its next change."""
-        return self._internal_sql.execute_with_params(
+        return self._internal_sql_runner.execute_with_params(
             self._select_row_sql, *([inserted[index] for index in self._key_column_indexes] or [rowid])
         )[0]
 
     def _read_column_metadata(self) -> None:
         table, name = self.table, apsw.format_sql_value(self.table.name)
-        columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({name})")
+        columns = self._internal_sql_runner.execute(f"PRAGMA main.table_xinfo({name})")
         defaults = [index for index, one in enumerate(columns) if str(one[4] or "NULL").upper() != "NULL"]
         if not defaults:
             return
@@ -70,8 +70,10 @@ class PreupdateRowCorrector:
         self._real_affinity_column_indexes = [
             index for index in defaults if _has_real_affinity(table.types[index])
         ]
-        if self._internal_sql.execute(f"PRAGMA main.table_list({name})")[0][4]:  # WITHOUT ROWID
-            key = [one for one in self._internal_sql.execute(f"PRAGMA main.index_xinfo({name})") if one[5]]
+        if self._internal_sql_runner.execute(f"PRAGMA main.table_list({name})")[0][4]:  # WITHOUT ROWID
+            key = [
+                one for one in self._internal_sql_runner.execute(f"PRAGMA main.index_xinfo({name})") if one[5]
+            ]
             self._key_column_indexes = [table.columns.index(str(one[2])) for one in key]
             terms = [
                 f"{quote_identifier(str(one[2]))} = ? COLLATE {quote_identifier(str(one[4]))}" for one in key

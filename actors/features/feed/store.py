@@ -70,7 +70,7 @@ class ChangeFeedStore:
     """
 
     def __init__(self, connection: Connection, internal: InternalSqlRunner) -> None:
-        self._connection, self._internal_sql = connection, internal
+        self._connection, self._internal_sql_runner = connection, internal
         self._feed_table_change_count = self._last_user_change_count = 0
         self._total_changes_after_feed_write = -1
 
@@ -88,21 +88,21 @@ class ChangeFeedStore:
 
     def read_settings(self) -> FeedSettings | None:
         """Return the settings, or None if the database has no feed."""
-        if not self._internal_sql.execute(_FEED_EXISTS_SQL):
+        if not self._internal_sql_runner.execute(_FEED_EXISTS_SQL):
             return None
         return msgspec.json.decode(
-            str(self._internal_sql.execute(_READ_SETTINGS_SQL)[0][0]), type=FeedSettings
+            str(self._internal_sql_runner.execute(_READ_SETTINGS_SQL)[0][0]), type=FeedSettings
         )
 
     def create_tables(self) -> None:
         """Create the change feed's settings table and changes table."""
-        with self._hide_from_change_counters(), _writable_schema(self._connection):
-            self._internal_sql.execute(_CREATE_TABLES_SQL)
+        with self._hide_from_change_counters(), _temporarily_allow_schema_writes(self._connection):
+            self._internal_sql_runner.execute(_CREATE_TABLES_SQL)
 
     def write_settings(self, settings: FeedSettings) -> None:
         """Replace the change feed's stored settings."""
         with self._hide_from_change_counters():
-            self._internal_sql.execute_with_params(
+            self._internal_sql_runner.execute_with_params(
                 _WRITE_SETTINGS_SQL, msgspec.json.encode(settings).decode()
             )
 
@@ -124,13 +124,14 @@ class ChangeFeedStore:
         """
         now_us = machine.wall_us()
         anchor, start, oldest_us = cast(
-            "tuple[int, int, int | None]", self._internal_sql.execute_with_params(_FEED_POSITION_RANGE_SQL)[0]
+            "tuple[int, int, int | None]",
+            self._internal_sql_runner.execute_with_params(_FEED_POSITION_RANGE_SQL)[0],
         )
         with self._hide_from_change_counters():
             head = start
             for body, continues in parts:
                 head += ROW_OVERHEAD_BYTES + len(body)
-                self._internal_sql.execute_with_params(
+                self._internal_sql_runner.execute_with_params(
                     _APPEND_CHANGE_SQL, head, transaction, now_us, continues, body
                 )
             slack_seconds = min(settings.keep_seconds / _RETENTION_SLACK_DIVISOR, _MAX_SECONDS_PAST_RETENTION)
@@ -151,17 +152,17 @@ class ChangeFeedStore:
         Those are the rows that start before the byte position `excess`, or were written by the time
         `expired_us`. In any case, deletion stops at the position `furthest` and at the rows of `transaction`.
         """
-        for (anchor,) in self._internal_sql.execute_with_params(
+        for (anchor,) in self._internal_sql_runner.execute_with_params(
             _LAST_TRIMMABLE_ROW_SQL, transaction, furthest, excess, expired_us
         ):
             # A user's table can reference the feed. Its actions and triggers must not run without the authorizer.
             enforced = enforces_foreign_keys(self._connection)
             set_foreign_key_enforcement(self._connection, False)
             try:
-                self._internal_sql.execute_with_params(
+                self._internal_sql_runner.execute_with_params(
                     f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor
                 )
-                self._internal_sql.execute_with_params(
+                self._internal_sql_runner.execute_with_params(
                     f"UPDATE {CHANGES_TABLE} SET body = NULL WHERE position = ?", anchor
                 )
             finally:
@@ -190,7 +191,9 @@ def drop_change_feed_tables(connection: Connection) -> None:
     find = f"SELECT rowid FROM sqlite_schema WHERE type = 'table' AND lower(name) GLOB '{FEED_TABLE_PREFIX}*'"
     while found := list(connection.execute(find)):
         scratch = f"_raylite_{machine.token_hex(8)}"
-        with _writable_schema(connection):  # SQLite does not drop a table with a reserved name
+        with _temporarily_allow_schema_writes(
+            connection
+        ):  # SQLite does not drop a table with a reserved name
             connection.execute(
                 "UPDATE sqlite_schema SET name = ?1, tbl_name = ?1, sql = ?2 WHERE rowid = ?3",
                 (scratch, f"CREATE TABLE {scratch} (x)", found[0][0]),
@@ -201,7 +204,7 @@ def drop_change_feed_tables(connection: Connection) -> None:
 
 
 @contextlib.contextmanager
-def _writable_schema(connection: Connection) -> Generator[None]:
+def _temporarily_allow_schema_writes(connection: Connection) -> Generator[None]:
     defensive = connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, -1)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
     connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)

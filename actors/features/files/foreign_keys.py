@@ -39,7 +39,7 @@ class ImportForeignKeyChecker:
     def __init__(
         self, connection: Connection, internal: InternalSqlRunner, run: Callable[[str], None]
     ) -> None:
-        self._connection, self._internal_sql, self._run_statement = connection, internal, run
+        self._connection, self._internal_sql_runner, self._run_statement = connection, internal, run
         self._is_enforcing = True
         self._is_enforcement_off_until_commit = self._file_has_disabled_foreign_keys = (
             self._needs_violation_check
@@ -54,7 +54,7 @@ class ImportForeignKeyChecker:
 
     def start_deferring_violations(self) -> None:
         """Start deferring foreign key violations until the end of the import. The transaction must be open."""
-        self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=ON")
+        self._internal_sql_runner.execute(f"PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=ON")
         self._tables_before_import = self._read_table_names()
 
     def apply_foreign_keys_pragma(self, *, on: bool, in_transaction: bool) -> None:
@@ -82,7 +82,7 @@ class ImportForeignKeyChecker:
             self._is_enforcement_off_until_commit, self._needs_violation_check = False, True
             self._set_enforcement(True)
 
-    def run(self, word: str, sql: str) -> None:
+    def run_imported_statement(self, word: str, sql: str) -> None:
         """Run one statement of the file, and note whether foreign keys must be checked later.
 
         `word` is the statement's first keyword.
@@ -106,7 +106,7 @@ class ImportForeignKeyChecker:
                 set_foreign_key_enforcement(self._connection, True)
         if self._is_enforcing and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
             self._needs_violation_check = True
-            self._internal_sql.execute(
+            self._internal_sql_runner.execute(
                 f"PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=OFF; PRAGMA {DEFER_FOREIGN_KEYS_PRAGMA}=ON"
             )
 
@@ -147,10 +147,10 @@ class ImportForeignKeyChecker:
             if {child.lower(), parent.lower()} & changed
         }
         for child in sorted(children):
-            if not self._internal_sql.execute(f"SELECT 1 FROM {quote_identifier(child)} LIMIT 1"):
+            if not self._internal_sql_runner.execute(f"SELECT 1 FROM {quote_identifier(child)} LIMIT 1"):
                 continue  # the check would reject a key without a unique index even though no row uses it
             check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
-            for _, rowid, parent, _ in self._internal_sql.execute(check):
+            for _, rowid, parent, _ in self._internal_sql_runner.execute(check):
                 row = "a row" if rowid is None else f"rowid {rowid!r}"
                 message = f"FOREIGN KEY constraint failed: {row} of {child!r} has no parent in {parent!r}"
                 raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
@@ -181,8 +181,8 @@ class ImportForeignKeyChecker:
     def _read_child_and_parent_tables(self) -> list[tuple[str, str]]:
         return [
             (str(child), str(parent))
-            for child, parent in self._internal_sql.execute(_FOREIGN_KEY_REFERENCES_SQL)
+            for child, parent in self._internal_sql_runner.execute(_FOREIGN_KEY_REFERENCES_SQL)
         ]
 
     def _read_table_names(self) -> set[str]:
-        return {str(name).lower() for (name,) in self._internal_sql.execute(_TABLE_NAMES_SQL)}
+        return {str(name).lower() for (name,) in self._internal_sql_runner.execute(_TABLE_NAMES_SQL)}

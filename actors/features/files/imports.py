@@ -12,50 +12,56 @@ from contextlib import ExitStack
 
 from raylite.actors.features.files.load import apply_uploaded_file
 from raylite.actors.features.files.load_state import FileLoadState
-from raylite.actors.features.files.transfers import BookmarkedSnapshot, ExportRequestHandler, OpenTransfers
+from raylite.actors.features.files.transfers import (
+    ActiveImportsOrExports,
+    ExportRequestHandler,
+    SnapshotWithLogPosition,
+)
 from raylite.actors.platform import threads
 from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.storage.spool import ImportExportTempFile, ImportExportTempFolder
 from raylite.actors.stream.connection import Connection
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
-from raylite.actors.writer.jobs import InternalWriteJob, JobRunner
+from raylite.actors.writer.jobs import InternalWriteJob, InternalWriteJobRunner
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
 from raylite.policies.features.transfer import (
-    CloseTransfer,
-    ImportCommitted,
+    CloseTransferRequest,
+    ImportCommittedReply,
     ImportProgress,
-    OpenExport,
-    OpenImport,
-    ReadExport,
-    RunImport,
+    ImportProgressRequest,
+    ReadExportPartRequest,
+    RunImportRequest,
+    StartExportRequest,
+    StartImportUploadRequest,
     TransferFormat,
-    TransferOpened,
+    TransferOpenedReply,
     TransferReply,
     TransferRequest,
-    WatchImport,
-    WriteImport,
+    UploadImportPartRequest,
 )
 
 
 class FileImport:
     """One uploaded file to import. It is applied at most once, and accepts no more data once it is being applied."""
 
-    def __init__(self, database: str, kind: TransferFormat, size: int, file: ImportExportTempFile) -> None:
-        self.database_id, self.file_format, self.size_bytes, self.file = database, kind, size, file
+    def __init__(
+        self, database: str, kind: TransferFormat, size: int, temp_file: ImportExportTempFile
+    ) -> None:
+        self.database_id, self.file_format, self.size_bytes, self.temp_file = database, kind, size, temp_file
         self.cancellation_token = CancellationToken(limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
-        self.load_state = FileLoadState(
-            file.path, kind, self.cancellation_token.raise_if_cancelled_or_expired
+        self.file_load_state = FileLoadState(
+            temp_file.path, kind, self.cancellation_token.raise_if_cancelled_or_expired
         )
         self.has_started = False
         self.finished_event = asyncio.Event()
 
     @property
-    def is_busy(self) -> bool:
+    def has_work_preventing_expiry(self) -> bool:
         """Whether the file is being applied to the database, so that the client is waiting for the import to end."""
         return self.has_started and not self.finished_event.is_set()
 
-    def mark_started(self, request: RunImport) -> None:
+    def mark_started(self, request: RunImportRequest) -> None:
         """Mark the import as started. Raise `OutcomeUnknown` if it has been started before."""
         if self.has_started:
             raise OutcomeUnknown(
@@ -66,15 +72,15 @@ class FileImport:
         self.cancellation_token = CancellationToken(
             min(request.seconds, limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
         )
-        self.load_state = FileLoadState(
-            self.file.path,
+        self.file_load_state = FileLoadState(
+            self.temp_file.path,
             self.file_format,
             self.cancellation_token.raise_if_cancelled_or_expired,
-            request.name,
+            request.file_display_name,
             request.returns_statement_results,
         )
 
-    async def write_uploaded_part(self, request: WriteImport) -> None:
+    async def write_uploaded_part(self, request: UploadImportPartRequest) -> None:
         """Store one uploaded part of the file."""
         if self.has_started:
             raise OutcomeUnknown(
@@ -86,13 +92,13 @@ class FileImport:
                 f"the uploaded chunk at offset {request.offset} does not fit in "
                 f"the import file of {self.size_bytes} bytes"
             )
-        await threads.run_in_thread(self.file.write, request.data, request.offset)
+        await threads.run_in_thread(self.temp_file.write, request.data, request.offset)
 
     async def verify_digest(self, digest: str) -> None:
         """Raise `ParameterError` unless the stored file has the digest that the client computed."""
         if (
             await threads.run_in_thread(
-                self.file.digest, self.cancellation_token.raise_if_cancelled_or_expired
+                self.temp_file.compute_content_hash, self.cancellation_token.raise_if_cancelled_or_expired
             )
             != digest
         ):
@@ -101,7 +107,7 @@ class FileImport:
                 "Stop writing to the file, then import it again.",
             )
 
-    async def end(self) -> None:
+    async def cancel_and_wait(self) -> None:
         """Cancel the import, and wait until it has stopped if it was started."""
         self.cancellation_token.cancel()
         if self.has_started:
@@ -113,12 +119,12 @@ class ImportJob(InternalWriteJob):
 
     def __init__(self, load: FileLoadState, seconds: float) -> None:
         super().__init__(seconds)
-        self._load_state = load
+        self._file_load_state = load
 
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         """Import the uploaded file into the database. After an error, the database is unchanged."""
         return file.run_on_write_connection(
-            lambda engine: apply_uploaded_file(engine, self._load_state, seconds, refusal)
+            lambda engine: apply_uploaded_file(engine, self._file_load_state, seconds, refusal)
         )
 
 
@@ -128,22 +134,29 @@ class ImportRequestHandler:
     A primary that is draining (finishing its queries before it stops) neither opens nor starts an import.
     """
 
-    def __init__(self, owner: str, region: str, spool: ImportExportTempFolder, runner: JobRunner) -> None:
+    def __init__(
+        self, owner: str, region: str, spool: ImportExportTempFolder, runner: InternalWriteJobRunner
+    ) -> None:
         self._actor_name, self._region, self._upload_file_spool, self._job_runner = (
             owner,
             region,
             spool,
             runner,
         )
-        self._open_imports: OpenTransfers[FileImport] = OpenTransfers(owner)
+        self._open_imports: ActiveImportsOrExports[FileImport] = ActiveImportsOrExports(owner)
         self.has_open_imports = self._open_imports.has_open_transfers
 
     def is_import_request(self, request: TransferRequest) -> bool:
         """Return whether the request concerns an import rather than an export."""
         match request:
-            case OpenImport() | WriteImport() | RunImport() | WatchImport():
+            case (
+                StartImportUploadRequest()
+                | UploadImportPartRequest()
+                | RunImportRequest()
+                | ImportProgressRequest()
+            ):
                 return True
-            case CloseTransfer():
+            case CloseTransferRequest():
                 return request.transfer_id in self._open_imports
             case _:
                 return False
@@ -153,15 +166,15 @@ class ImportRequestHandler:
     ) -> Coroutine[object, object, TransferReply | None]:
         """Serve a request to open, upload, run, poll or close an import."""
         match request:
-            case OpenImport():
+            case StartImportUploadRequest():
                 return self._open_import(request)
-            case WriteImport():
+            case UploadImportPartRequest():
                 return self._open_imports.get(request.transfer_id).write_uploaded_part(request)
-            case RunImport():
+            case RunImportRequest():
                 return self._run_import(self._open_imports.get(request.transfer_id), request, connection)
-            case WatchImport():
+            case ImportProgressRequest():
                 return _wait_for_import_progress(self._open_imports.get(request.transfer_id))
-            case CloseTransfer():
+            case CloseTransferRequest():
                 return self._close_import(request.transfer_id)
             case _:
                 raise Unreachable(self._actor_name, "this request is not valid for an import")
@@ -170,7 +183,7 @@ class ImportRequestHandler:
         """End all imports, and cancel those that are running. Await this before closing the database file."""
         await self._open_imports.stop()
 
-    async def _open_import(self, request: OpenImport) -> TransferOpened:
+    async def _open_import(self, request: StartImportUploadRequest) -> TransferOpenedReply:
         if not 0 <= request.file_bytes <= limits.TRANSFER_BYTES:
             raise LimitExceeded(
                 "the size of the import file",
@@ -181,7 +194,7 @@ class ImportRequestHandler:
             )
         self._open_imports.reserve_slot()
         try:
-            async with self._job_runner.track_query_once_primary_is_open(request.database):
+            async with self._job_runner.track_query_once_primary_is_open(request.database_id):
                 file = await threads.run_in_thread(
                     self._upload_file_spool.create_file,
                     request.file_bytes,
@@ -190,12 +203,12 @@ class ImportRequestHandler:
         except BaseException:  # including a cancellation
             self._open_imports.release_slot()
             raise
-        upload = FileImport(request.database, request.file_format, request.file_bytes, file)
-        return TransferOpened(self._open_imports.add(upload), request.file_bytes)
+        upload = FileImport(request.database_id, request.file_format, request.file_bytes, file)
+        return TransferOpenedReply(self._open_imports.add(upload), request.file_bytes)
 
     async def _run_import(
-        self, upload: FileImport, request: RunImport, connection: Connection | None
-    ) -> ImportCommitted:
+        self, upload: FileImport, request: RunImportRequest, connection: Connection | None
+    ) -> ImportCommittedReply:
         upload.mark_started(request)
         disconnected: asyncio.Future[str] = connection.close_reason_future if connection else asyncio.Future()
         disconnected.add_done_callback(
@@ -206,13 +219,13 @@ class ImportRequestHandler:
             async with self._job_runner.track_query_once_primary_is_open(upload.database_id):
                 await upload.verify_digest(request.file_digest)
             bookmark = await self._apply_file_to_database(
-                upload.database_id, upload.load_state, upload.cancellation_token.seconds_left
+                upload.database_id, upload.file_load_state, upload.cancellation_token.seconds_left
             )
         finally:
             upload.finished_event.set()
             disconnected.cancel()
-        load = upload.load_state
-        return ImportCommitted(
+        load = upload.file_load_state
+        return ImportCommittedReply(
             bookmark, load.statement_count, self._actor_name, self._region,
             load.changed_row_count, load.rows_read, load.last_row_id, load.final_database_bytes, load.results,
         )  # fmt: skip
@@ -237,8 +250,8 @@ async def _wait_for_import_progress(upload: FileImport) -> ImportProgress:
         async with asyncio.timeout(limits.TRANSFER_LONG_POLL_SECONDS):
             await upload.finished_event.wait()
     except TimeoutError:
-        return ImportProgress(upload.load_state.applied_bytes)
-    return ImportProgress(upload.load_state.applied_bytes)
+        return ImportProgress(upload.file_load_state.applied_bytes)
+    return ImportProgress(upload.file_load_state.applied_bytes)
 
 
 class PrimaryImportExportHandler:
@@ -251,7 +264,9 @@ class PrimaryImportExportHandler:
         region: The primary's region.
     """
 
-    def __init__(self, name: str, region: str, spool: ImportExportTempFolder, runner: JobRunner) -> None:
+    def __init__(
+        self, name: str, region: str, spool: ImportExportTempFolder, runner: InternalWriteJobRunner
+    ) -> None:
         self._actor_name, self._job_runner = name, runner
         self._export_handler = ExportRequestHandler(name, spool, self._take_export_snapshot)
         self._import_handler = ImportRequestHandler(name, region, spool, runner)
@@ -262,7 +277,7 @@ class PrimaryImportExportHandler:
         """Serve one request of an import or export. A running import is cancelled if its client's connection closes."""
         if self._import_handler.is_import_request(request):
             return self._import_handler.handle_request(request, connection)
-        if isinstance(request, OpenExport | ReadExport | CloseTransfer):
+        if isinstance(request, StartExportRequest | ReadExportPartRequest | CloseTransferRequest):
             return self._export_handler.handle_request(request)
         raise Unreachable(
             self._actor_name, "the primary no longer has this import", "Start the import again."
@@ -277,9 +292,9 @@ class PrimaryImportExportHandler:
         await self._export_handler.stop()
         await self._import_handler.stop()
 
-    async def _take_export_snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
+    async def _take_export_snapshot(self, request: StartExportRequest) -> SnapshotWithLogPosition:
         await self._job_runner.wait_until_primary_is_open(limits.TRANSFER_PART_TIMEOUT_SECONDS)
-        return await take_snapshot(self._job_runner, request.database, request.min_bookmark)
+        return await take_snapshot(self._job_runner, request.database_id, request.min_bookmark)
 
 
 class _SnapshotJob(InternalWriteJob):
@@ -288,7 +303,7 @@ class _SnapshotJob(InternalWriteJob):
     The exit stack `cleanup` closes the snapshot.
     """
 
-    snapshot: BookmarkedSnapshot
+    snapshot: SnapshotWithLogPosition
 
     def __init__(self, bookmark: str, cleanup: ExitStack) -> None:
         super().__init__(limits.TRANSFER_PART_TIMEOUT_SECONDS, bookmark)
@@ -297,11 +312,13 @@ class _SnapshotJob(InternalWriteJob):
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         snapshot, result = file.snapshot()
         self._cleanup_stack.callback(snapshot.close)
-        self.snapshot = BookmarkedSnapshot(snapshot, result.position)
+        self.snapshot = SnapshotWithLogPosition(snapshot, result.newest_seen_log_position)
         return result
 
 
-async def take_snapshot(runner: JobRunner, database_id: str, bookmark: str) -> BookmarkedSnapshot:
+async def take_snapshot(
+    runner: InternalWriteJobRunner, database_id: str, bookmark: str
+) -> SnapshotWithLogPosition:
     """Return a snapshot of the primary's file, once its state is committed. The caller closes the snapshot."""
     with ExitStack() as cleanup:
         job = _SnapshotJob(bookmark, cleanup)

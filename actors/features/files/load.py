@@ -16,14 +16,14 @@ from raylite.actors.features.files.transaction import SqlFileTransaction
 from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.authorizer import USE_SAVEPOINT_ADVICE, USE_TRANSACTION_ADVICE
 from raylite.actors.sqlite.connection import immutable_uri_and_flags
-from raylite.actors.sqlite.engine import Engine, TransactionCallback
+from raylite.actors.sqlite.engine import Engine, WriteTransactionBody
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
 from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
-from raylite.policies.sql.splitting import FileStatement, read_sql_file_statements
+from raylite.policies.sql.splitting import SqlFileStatement, read_sql_file_statements
 
 _MAX_ERROR_MESSAGE_CHARACTERS: Final = 400
 _COUNT_USER_OBJECTS_SQL: Final = (
@@ -46,7 +46,7 @@ def apply_uploaded_file(
     elif load.file_format is TransferFormat.SQLITE:
         error = _load_sqlite_file(engine, load)
     elif load.file_format is TransferFormat.ROWS:
-        error = _run_load_job(engine, load, partial(TableLoader(engine).run, load), seconds)
+        error = _run_load_job(engine, load, partial(TableLoader(engine).insert_rows_from_file, load), seconds)
     else:
         error = _load_sql_file(engine, load, seconds)
     if error is None:
@@ -55,20 +55,20 @@ def apply_uploaded_file(
 
 
 def _run_load_job(
-    engine: Engine, load: FileLoadState, job: TransactionCallback, seconds: float
+    engine: Engine, load: FileLoadState, job: WriteTransactionBody, seconds: float
 ) -> Error | None:
     execution = engine.call_in_write_transaction(
         job, seconds, poll=load.raise_if_aborted, keeps_results=load.collects_statement_results
     )
     if execution.error is None:
         load.results = execution.results
-        load.last_row_id = engine.tracer.last_row_id = engine.connection.last_insert_rowid()
+        load.last_row_id = engine.query_tracer.last_row_id = engine.connection.last_insert_rowid()
         engine.save_change_counters_for_readers()
     return execution.error
 
 
 def _load_sql_file(engine: Engine, load: FileLoadState, seconds: float) -> Error | None:
-    counter, location = engine.tracer.change_counter, ""
+    counter, location = engine.query_tracer.change_counter, ""
     changes_before = counter.total_changes()
 
     def run_file() -> None:
@@ -81,7 +81,7 @@ def _load_sql_file(engine: Engine, load: FileLoadState, seconds: float) -> Error
                 location, load.applied_bytes, load.statement_count = (
                     "",
                     statement.end_byte_offset_in_file,
-                    engine.tracer.bulk_job_statement_count,
+                    engine.query_tracer.bulk_job_statement_count,
                 )
                 load.raise_if_aborted()
             location = "at the end of"
@@ -91,12 +91,12 @@ def _load_sql_file(engine: Engine, load: FileLoadState, seconds: float) -> Error
         return _add_error_location(error, f"{location} {load.file_name_in_errors}") if location else error
     load.changed_row_count, load.rows_read = (
         counter.total_changes() - changes_before,
-        engine.tracer.bulk_job_rows_scanned,
+        engine.query_tracer.bulk_job_rows_scanned,
     )
     return None
 
 
-def _run_statement(engine: Engine, transaction: SqlFileTransaction, statement: FileStatement) -> None:
+def _run_statement(engine: Engine, transaction: SqlFileTransaction, statement: SqlFileStatement) -> None:
     connection = engine.connection
     if statement.exceeds_sql_size_limit:
         connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, limits.FILE_INSERT_BYTES)
@@ -112,7 +112,7 @@ def _run_statement(engine: Engine, transaction: SqlFileTransaction, statement: F
 
 def _load_sqlite_file(engine: Engine, load: FileLoadState) -> Error | None:
     try:
-        if engine.internal_sql.select_integer(_COUNT_USER_OBJECTS_SQL):
+        if engine.internal_sql_runner.select_integer(_COUNT_USER_OBJECTS_SQL):
             return NotAllowed(
                 "importing a SQLite file into a database that is not empty",
                 "Import the file into a new database.",
@@ -136,8 +136,8 @@ def open_immutable_database(path: Path) -> apsw.Connection:
         raise translate_error(error, str(path)) from error
 
 
-def _read_statements(load: FileLoadState) -> Iterator[FileStatement]:
-    with translate_temp_file_os_errors(load.path), load.path.open("rb") as file:
+def _read_statements(load: FileLoadState) -> Iterator[SqlFileStatement]:
+    with translate_temp_file_os_errors(load.uploaded_file_path), load.uploaded_file_path.open("rb") as file:
         yield from read_sql_file_statements(file, load.file_name_in_errors)
 
 

@@ -28,7 +28,7 @@ class FileLoadState:
         results: The results of the statements, within `limits.FILE_RESULT_STATEMENTS`.
     """
 
-    path: Path
+    uploaded_file_path: Path
     file_format: TransferFormat
     raise_if_aborted: Callable[[], None]
     file_name_in_errors: str = UNNAMED_IMPORT_FILE_DISPLAY_NAME

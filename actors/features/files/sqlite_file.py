@@ -14,7 +14,7 @@ from raylite.actors.features.vectors.files import (
     replace_indexes_with_rebuild_requests,
 )
 from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
-from raylite.actors.sqlite.apsw_types import Connection, typed_connection
+from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Error, ParameterError
@@ -43,10 +43,10 @@ def import_sqlite_file(load: FileLoadState, engine: Engine) -> None:
         load.raise_if_aborted()
 
     # The file is our own copy. On a read-only connection, SQLite would overlook an unparsable schema.
-    source = apsw.Connection(str(load.path), flags=apsw.SQLITE_OPEN_READWRITE)
+    source = apsw.Connection(str(load.uploaded_file_path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
         _check_and_sanitize_file(load, source)
-        size = load.path.stat().st_size
+        size = load.uploaded_file_path.stat().st_size
         engine.replace_database(source, watch)
         load.applied_bytes = size
     finally:
@@ -64,7 +64,7 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
             stopped.append(error)
         return bool(stopped)
 
-    with translate_temp_file_os_errors(load.path), load.path.open("rb") as file:
+    with translate_temp_file_os_errors(load.uploaded_file_path), load.uploaded_file_path.open("rb") as file:
         if file.read(_HEADER_RESERVED_BYTES_OFFSET + 1)[_HEADER_RESERVED_BYTES_OFFSET:] != b"\0":
             raise ParameterError(
                 "cannot import the SQLite file, because it reserves bytes in each page for an extension, "
@@ -76,12 +76,12 @@ def _check_and_sanitize_file(load: FileLoadState, source: apsw.Connection) -> No
     source.set_progress_handler(check, _VM_STEPS_PER_PROGRESS_CALLBACK)
     register_functions_used_in_schemas(source)
     try:
-        _check_format_and_integrity(typed_connection(source))
+        _check_format_and_integrity(cast_to_typed_connection(source))
         drop_change_feed_tables(
-            typed_connection(source)
+            cast_to_typed_connection(source)
         )  # the writer trusts the feed's tables, so a file must not supply them
-        replace_indexes_with_rebuild_requests(typed_connection(source))
-        check_schema_has_no_vector_index(typed_connection(source))
+        replace_indexes_with_rebuild_requests(cast_to_typed_connection(source))
+        check_schema_has_no_vector_index(cast_to_typed_connection(source))
     except (apsw.CorruptError, apsw.NotADBError) as error:
         raise ParameterError(f"the SQLite file is corrupt: {error}", CORRUPT_FILE_ADVICE) from error
     except apsw.InterruptError:

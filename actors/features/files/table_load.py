@@ -15,15 +15,15 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.connection import enforces_foreign_keys, set_foreign_key_enforcement
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.errors import result_code
+from raylite.actors.sqlite.errors import sqlite_extended_result_code
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, ParameterError, StatementError
 from raylite.policies.features.table_load import (
     CHUNK_LENGTH_FIELD_BYTES,
     STAGED_ROWS_LOADED_MARKER,
+    BulkLoadTarget,
     RowChunk,
-    StagedChunks,
-    TableLoad,
+    StagingTableRowChunks,
 )
 from raylite.policies.features.vector_guard import check_not_vector_table
 from raylite.policies.query import Value
@@ -60,18 +60,18 @@ class TableLoader:
             engine.cursor_without_exec_trace,
         )
 
-    def run(self, load: FileLoadState) -> None:
+    def insert_rows_from_file(self, load: FileLoadState) -> None:
         """Insert the file's rows, and create the table if it is missing. A write transaction must be open.
 
         Call this from a function that `Engine.call_in_write_transaction` runs.
         """
-        target, chunks_end = _read_file_trailer(load.path)
+        target, chunks_end = _read_file_trailer(load.uploaded_file_path)
         check_not_vector_table(target.table)
-        chunks = _read_encoded_row_chunks(load.path, chunks_end)
-        if target.staged_chunks is not None:
-            if self._is_staged_load_committed(target.staged_chunks):
+        chunks = _read_encoded_row_chunks(load.uploaded_file_path, chunks_end)
+        if target.chunks_in_staging_table is not None:
+            if self._is_staged_load_committed(target.chunks_in_staging_table):
                 return
-            chunks = self._take_chunks_from_staging_table(target.staged_chunks)
+            chunks = self._take_chunks_from_staging_table(target.chunks_in_staging_table)
         if not self._execute_sql(_TABLE_DEFINITION_SQL, target.table):
             columns = ", ".join(
                 f"{quote_identifier(name)} {kind}".rstrip() for name, kind in target.columns.items()
@@ -82,7 +82,7 @@ class TableLoader:
         self._postpone_foreign_key_checks(target.table)
         for encoded in chunks:
             load.raise_if_aborted()
-            self._engine.deadline.check(boottime())
+            self._engine.deadline.raise_if_expired_or_interrupted(boottime())
             load.changed_row_count += self._insert_row_chunk(
                 target.table, _decode_uploaded_msgpack(encoded, RowChunk), load.changed_row_count
             )
@@ -158,7 +158,7 @@ class TableLoader:
             or _REPLACE_KEYWORD_PATTERN.search(str(definition))
             or self._execute_sql(_FIRST_FOREIGN_KEY_VIOLATION_SQL, table)
         ):
-            self._engine.internal_sql.execute("PRAGMA defer_foreign_keys=ON")
+            self._engine.internal_sql_runner.execute("PRAGMA defer_foreign_keys=ON")
         else:
             set_foreign_key_enforcement(self._connection, False)
 
@@ -168,7 +168,7 @@ class TableLoader:
             message = f"FOREIGN KEY constraint failed: {row} of {table!r} has no parent in {parent!r}"
             raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
 
-    def _is_staged_load_committed(self, staged: StagedChunks) -> bool:
+    def _is_staged_load_committed(self, staged: StagingTableRowChunks) -> bool:
         if not self._execute_sql(_TABLE_DEFINITION_SQL, staged.table):
             raise _staged_rows_lost_error(staged)
         return bool(
@@ -177,7 +177,7 @@ class TableLoader:
             )
         )
 
-    def _take_chunks_from_staging_table(self, staged: StagedChunks) -> Iterator[bytes]:
+    def _take_chunks_from_staging_table(self, staged: StagingTableRowChunks) -> Iterator[bytes]:
         """Yield and delete the encoded batches of rows that earlier writes stored in a staging table.
 
         `staged` names the table and the batches. At the end, the table holds only a marker row, which tells a
@@ -200,12 +200,12 @@ class TableLoader:
         return list(self._cursor.execute(sql, params, can_cache=False))
 
 
-def _read_file_trailer(path: Path) -> tuple[TableLoad, int]:
+def _read_file_trailer(path: Path) -> tuple[BulkLoadTarget, int]:
     """Return the file's trailer, which describes the target table, and the trailer's offset."""
     with translate_temp_file_os_errors(path), path.open("rb") as file:
         end = file.seek(max(0, path.stat().st_size - CHUNK_LENGTH_FIELD_BYTES))
         start = file.seek(max(0, end - _read_length_prefix(file)))
-        return _decode_uploaded_msgpack(file.read(end - start), TableLoad), start
+        return _decode_uploaded_msgpack(file.read(end - start), BulkLoadTarget), start
 
 
 def _read_encoded_row_chunks(path: Path, end: int) -> Iterator[bytes]:
@@ -230,10 +230,10 @@ def _decode_uploaded_msgpack(encoded: bytes, kind: type[DecodedMessageT]) -> Dec
 
 def _build_row_insert_error(rows: str, error: apsw.Error) -> StatementError:
     kind = ConstraintError if isinstance(error, apsw.ConstraintError) else StatementError
-    return kind(f"{rows}: {error}", result_code(error), -1)
+    return kind(f"{rows}: {error}", sqlite_extended_result_code(error), -1)
 
 
-def _staged_rows_lost_error(staged: StagedChunks) -> ParameterError:
+def _staged_rows_lost_error(staged: StagingTableRowChunks) -> ParameterError:
     return ParameterError(
         f"rows are missing from the staging table {staged.table}, which was changed or dropped during the write",
         "Write the dataset again.",

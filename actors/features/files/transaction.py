@@ -43,12 +43,12 @@ class SqlFileTransaction:
     def __init__(self, engine: Engine) -> None:
         self._authorizer, self._record_skipped_statement = (
             engine.authorizer,
-            engine.tracer.record_emulated_statement,
+            engine.query_tracer.record_emulated_statement,
         )
         self._foreign_key_checker = ImportForeignKeyChecker(
-            engine.connection, engine.internal_sql, engine.run_statement
+            engine.connection, engine.internal_sql_runner, engine.run_statement
         )
-        self._schema_restorer = DumpSchemaRestorer(engine.connection, engine.internal_sql)
+        self._schema_restorer = DumpSchemaRestorer(engine.connection, engine.internal_sql_runner)
         self._has_unmatched_begin = False
         self.on_statement_compiled = self._foreign_key_checker.on_statement_compiled
         self._foreign_key_checker.start_deferring_violations()
@@ -73,11 +73,11 @@ class SqlFileTransaction:
             self._record_skipped_statement(sql)
             return
         try:
-            self._foreign_key_checker.run(word, sql)
+            self._foreign_key_checker.run_imported_statement(word, sql)
         except apsw.SQLError as error:
             if not self._schema_restorer.create_sequence_table_if_missing(error):
                 raise
-            self._foreign_key_checker.run(word, sql)
+            self._foreign_key_checker.run_imported_statement(word, sql)
 
     def prepare_commit(self) -> None:
         """Prepare to commit the import.

@@ -21,33 +21,33 @@ from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, Unreachable
 from raylite.policies.features.transfer import (
-    CloseTransfer,
-    ExportPart,
-    OpenExport,
-    ReadExport,
-    TransferOpened,
+    CloseTransferRequest,
+    ExportedFilePart,
+    ReadExportPartRequest,
+    StartExportRequest,
+    TransferOpenedReply,
 )
 
 
-class Transfer(Protocol):
-    """An open import or export. Its `file` is removed when it ends."""
+class ImportOrExport(Protocol):
+    """An open import or export. Its `temp_file` is removed when it ends."""
 
-    file: ImportExportTempFile
+    temp_file: ImportExportTempFile
 
     @property
-    def is_busy(self) -> bool:
+    def has_work_preventing_expiry(self) -> bool:
         """Whether work is running that must keep the transfer from expiring, even without requests."""
         ...
 
-    async def end(self) -> None:
+    async def cancel_and_wait(self) -> None:
         """Cancel the running work, and wait until it has stopped."""
         ...
 
 
-TransferT = TypeVar("TransferT", bound=Transfer)
+ImportOrExportT = TypeVar("ImportOrExportT", bound=ImportOrExport)
 
 
-class OpenTransfers(Generic[TransferT]):
+class ActiveImportsOrExports(Generic[ImportOrExportT]):
     """The open imports, or the open exports, of one actor.
 
     All methods must be called on the event loop. No transfer can be opened after `stop`.
@@ -55,7 +55,7 @@ class OpenTransfers(Generic[TransferT]):
 
     def __init__(self, owner: str) -> None:
         self._actor_name = owner
-        self._transfers_by_id: dict[str, TransferT] = {}
+        self._transfers_by_id: dict[str, ImportOrExportT] = {}
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
         self._opening_transfer_count = 0
@@ -83,7 +83,7 @@ class OpenTransfers(Generic[TransferT]):
         """Give back a reserved slot, because its transfer could not be opened."""
         self._opening_transfer_count -= 1
 
-    def add(self, transfer: TransferT) -> str:
+    def add(self, transfer: ImportOrExportT) -> str:
         """Put a transfer into its reserved slot, and return its id. It expires after a time without requests."""
         self._opening_transfer_count -= 1
         key = token_hex(8)
@@ -93,7 +93,7 @@ class OpenTransfers(Generic[TransferT]):
             self.end_transfer(key)
         return key
 
-    def get(self, key: str) -> TransferT:
+    def get(self, key: str) -> ImportOrExportT:
         """Return the transfer with this id, and restart its idle timer. Raise `Unreachable` if there is none."""
         transfer = self._transfers_by_id.get(key)
         if transfer is None:
@@ -134,18 +134,18 @@ class OpenTransfers(Generic[TransferT]):
         return asyncio.get_running_loop().call_later(limits.TRANSFER_IDLE_SECONDS, self._on_idle_timeout, key)
 
     def _on_idle_timeout(self, key: str) -> None:
-        if self._transfers_by_id[key].is_busy:
+        if self._transfers_by_id[key].has_work_preventing_expiry:
             self._idle_timers[key] = self._start_idle_timer(key)
         else:
             self.end_transfer(key)
 
 
-async def _end_transfer_and_remove_file(transfer: Transfer) -> None:
-    await transfer.end()
-    await threads.run_in_thread(transfer.file.remove)
+async def _end_transfer_and_remove_file(transfer: ImportOrExport) -> None:
+    await transfer.cancel_and_wait()
+    await threads.run_in_thread(transfer.temp_file.remove)
 
 
-class BookmarkedSnapshot(msgspec.Struct, frozen=True):
+class SnapshotWithLogPosition(msgspec.Struct, frozen=True):
     """A snapshot of a database file, with the log position (bookmark) of the state that it holds."""
 
     snapshot: Snapshot
@@ -155,21 +155,21 @@ class BookmarkedSnapshot(msgspec.Struct, frozen=True):
 class FileExport:
     """One export: a file to which a snapshot is being copied, or has been copied."""
 
-    def __init__(self, snapshot: Snapshot, file: ImportExportTempFile, stop: CancellationToken) -> None:
-        self.file, self.size_bytes = file, snapshot.size_bytes
+    def __init__(self, snapshot: Snapshot, temp_file: ImportExportTempFile, stop: CancellationToken) -> None:
+        self.temp_file, self.size_bytes = temp_file, snapshot.size_bytes
         self._cancellation_token, self._copied_bytes, self._file_digest = stop, 0, ""
         self._copy_error: Error | None = None
         self._copy_task = asyncio.get_running_loop().create_task(self._copy_snapshot(snapshot))
 
     @property
-    def is_busy(self) -> bool:
+    def has_work_preventing_expiry(self) -> bool:
         """Whether running work keeps this export from expiring while its client sends no requests.
 
         Always False, because an export is useless without its client.
         """
         return False
 
-    async def read_part(self, offset: int) -> ExportPart:
+    async def read_part(self, offset: int) -> ExportedFilePart:
         """Return the part of the export file at `offset`, or only the progress if the file is not complete yet.
 
         Raise if copying the snapshot failed.
@@ -180,10 +180,10 @@ class FileExport:
             raise self._copy_error
         data = b""
         if self._file_digest:
-            data = await threads.run_in_thread(self.file.read, offset, limits.TRANSFER_PART_BYTES)
-        return ExportPart(data, self._copied_bytes, self._file_digest)
+            data = await threads.run_in_thread(self.temp_file.read, offset, limits.TRANSFER_PART_BYTES)
+        return ExportedFilePart(data, self._copied_bytes, self._file_digest)
 
-    async def end(self) -> None:
+    async def cancel_and_wait(self) -> None:
         """Cancel the copy, and wait until it has stopped."""
         self._cancellation_token.cancel()
         await asyncio.wait((self._copy_task,))
@@ -191,9 +191,11 @@ class FileExport:
     async def _copy_snapshot(self, snapshot: Snapshot) -> None:
         """Copy the snapshot to the export file in a thread. Only `_cancellation_token` can end the copy early."""
         try:
-            await threads.run_in_thread(snapshot.copy, self.file.path, self._on_copy_progress)
+            await threads.run_in_thread(
+                snapshot.copy_to_file_and_close, self.temp_file.path, self._on_copy_progress
+            )
             self._file_digest = await threads.run_in_thread(
-                self.file.digest, self._cancellation_token.raise_if_cancelled_or_expired
+                self.temp_file.compute_content_hash, self._cancellation_token.raise_if_cancelled_or_expired
             )
         except Error as error:
             self._copy_error = error
@@ -213,29 +215,29 @@ class ExportRequestHandler:
         self,
         owner: str,
         spool: ImportExportTempFolder,
-        take: Callable[[OpenExport], Awaitable[BookmarkedSnapshot]],
+        take: Callable[[StartExportRequest], Awaitable[SnapshotWithLogPosition]],
     ) -> None:
         self._export_file_spool, self._take_snapshot = spool, take
-        self._open_exports: OpenTransfers[FileExport] = OpenTransfers(owner)
+        self._open_exports: ActiveImportsOrExports[FileExport] = ActiveImportsOrExports(owner)
         self.has_open_exports = self._open_exports.has_open_transfers
 
     def handle_request(
-        self, request: OpenExport | ReadExport | CloseTransfer
-    ) -> Coroutine[object, object, TransferOpened | ExportPart | None]:
+        self, request: StartExportRequest | ReadExportPartRequest | CloseTransferRequest
+    ) -> Coroutine[object, object, TransferOpenedReply | ExportedFilePart | None]:
         """Serve one request of an export."""
         match request:
-            case OpenExport():
+            case StartExportRequest():
                 return self._open_export(request)
-            case ReadExport():
+            case ReadExportPartRequest():
                 return self._open_exports.get(request.transfer_id).read_part(request.offset)
-            case CloseTransfer():
+            case CloseTransferRequest():
                 return self._close_export(request.transfer_id)
 
     async def stop(self) -> None:
         """End all exports. Await this before closing the database file."""
         await self._open_exports.stop()
 
-    async def _open_export(self, request: OpenExport) -> TransferOpened:
+    async def _open_export(self, request: StartExportRequest) -> TransferOpenedReply:
         stop = CancellationToken(min(request.seconds, limits.IMPORT_EXPORT_TIMEOUT_SECONDS))
         self._open_exports.reserve_slot()
         try:
@@ -253,7 +255,7 @@ class ExportRequestHandler:
             self._open_exports.release_slot()
             raise
         export = FileExport(taken.snapshot, file, stop)
-        return TransferOpened(self._open_exports.add(export), export.size_bytes, str(taken.bookmark))
+        return TransferOpenedReply(self._open_exports.add(export), export.size_bytes, str(taken.bookmark))
 
     async def _close_export(self, transfer: str) -> None:
         if transfer in self._open_exports:

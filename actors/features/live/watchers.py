@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from raylite.actors.core.history import LogHistory
 from raylite.actors.features.live.budget import LiveQueryCpuBudget
 from raylite.actors.platform import machine
-from raylite.actors.platform.cancellation import cancel
+from raylite.actors.platform.cancellation import cancel_query_by_number
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
@@ -25,14 +25,14 @@ from raylite.actors.stream.connection import DeferredReply
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, LimitExceeded, NotAllowed, Overloaded, Unreachable
-from raylite.policies.features.watch import results_digest
+from raylite.policies.features.watch import hash_query_results
 from raylite.policies.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
+    LongPollOptions,
     Query,
     Statement,
-    Watch,
     error_from_failure,
     error_to_failure,
 )
@@ -64,7 +64,7 @@ class _LongPoll:
     """
 
     unchanged_through_position: str
-    min_bookmark: str
+    min_required_log_position: str
     last_result_digest: bytes
     response: DeferredReply[Answer | Failure]
 
@@ -73,7 +73,7 @@ class _LongPoll:
 
         It does if `position` is after that of its last result, and at or after the client's bookmark.
         """
-        return position > self.unchanged_through_position and position >= self.min_bookmark
+        return position > self.unchanged_through_position and position >= self.min_required_log_position
 
 
 @dataclass(slots=True, eq=False)
@@ -82,7 +82,7 @@ class _LiveQueryPollGroup:
 
     Attributes:
         waiting_polls: The polls, each with the timer that ends it.
-        removal_timer: The timer that ends the group. It runs while there are no polls.
+        empty_group_removal_timer: The timer that ends the group. It runs while there are no polls.
         waiting_to_run_since: When the query began to wait for a concurrency slot, or None if it is not waiting.
         is_query_slow: Whether the query's last execution took `SLOW_LIVE_QUERY_SECONDS` or longer.
     """
@@ -91,8 +91,8 @@ class _LiveQueryPollGroup:
     query: Query
     rerun_task: asyncio.Task[None] = field(init=False)
     waiting_polls: dict[_LongPoll, asyncio.TimerHandle] = field(default_factory=dict)
-    wake_event: asyncio.Event = field(default_factory=asyncio.Event)
-    removal_timer: asyncio.TimerHandle | None = None
+    commit_or_new_poll_event: asyncio.Event = field(default_factory=asyncio.Event)
+    empty_group_removal_timer: asyncio.TimerHandle | None = None
     waiting_to_run_since: float | None = None
     is_query_slow: bool = False
     is_paused_for_cpu_budget: bool = False
@@ -116,7 +116,7 @@ class _LiveQuerySemaphores:
     """Two semaphores that let `width` fast live queries and `width` slow ones run at once."""
 
     def __init__(self, width: int) -> None:
-        self.fast_queries, self.slow_queries = asyncio.Semaphore(width), asyncio.Semaphore(width)
+        self.fast_query_slots, self.slow_query_slots = asyncio.Semaphore(width), asyncio.Semaphore(width)
 
 
 class LongPollServer:
@@ -136,7 +136,11 @@ class LongPollServer:
         primary: bool,
     ) -> None:
         self._actor_service, self._get_committed_position, self._is_primary = service, progress, primary
-        self._cpu_budget, self._idle_timer, self._loop = budget, idleness, asyncio.get_running_loop()
+        self._live_query_cpu_budget, self._database_idle_timer, self._loop = (
+            budget,
+            idleness,
+            asyncio.get_running_loop(),
+        )
         self._poll_groups_by_query: dict[bytes, _LiveQueryPollGroup] = {}
         self._poll_groups_awaiting_commit: dict[_LiveQueryPollGroup, None] = {}
         self._waiting_poll_count = 0
@@ -149,19 +153,24 @@ class LongPollServer:
     def __len__(self) -> int:
         return self._waiting_poll_count
 
-    def submit(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
+    def submit(self, query: Query, watch: LongPollOptions) -> Awaitable[Answer | Failure]:
         """Accept a long poll: a request to respond when a query's result changes. Return an awaitable response.
 
         Raise if this actor cannot serve reads, the client's log position is invalid, or too many polls wait.
         """
         position, history = self._get_committed_position()
-        for encoded in filter(None, (watch.after, query.bookmark)):
+        for encoded in filter(None, (watch.last_seen_bookmark, query.bookmark)):
             history.check_same_database(bookmark := Bookmark.parse(encoded))
-            if history.reaches_position(bookmark):
+            if history.ends_at_or_after(bookmark):
                 history.check_bookmark(bookmark)
-        if query.statements and not watch.after:
+        if query.statements and not watch.last_seen_bookmark:
             return self._run_first_poll(query, watch, str(position))
-        waiter = _LongPoll(watch.after, query.bookmark, watch.digest, DeferredReply(loop=self._loop))
+        waiter = _LongPoll(
+            watch.last_seen_bookmark,
+            query.bookmark,
+            watch.known_results_digest,
+            DeferredReply(loop=self._loop),
+        )
         is_due = waiter.needs_result_at_position(str(position))
         if (
             is_due and not query.statements
@@ -170,23 +179,23 @@ class LongPollServer:
             return waiter.response
         self._check_poll_limits()
         shared = Query(
-            query.database, query.mode, query.statements, "", watch.run_seconds, dialect=query.dialect,
+            query.database, query.mode, query.statements, "", watch.query_timeout_seconds, dialect=query.dialect,
             only_reads=query.only_reads, recalls=query.recalls,
         )  # fmt: skip
         key = msgspec.msgpack.encode(shared)  # Python's own comparison would confuse 1 and 1.0
         if (group := self._poll_groups_by_query.get(key)) is None:
             group = self._poll_groups_by_query[key] = _LiveQueryPollGroup(key, shared)
             group.rerun_task = self._actor_service.spawn(self._serve_poll_group(group))
-            self._idle_timer.adjust_operations_in_progress(1)
-        if group.removal_timer is not None:
-            group.removal_timer.cancel()
-            group.removal_timer = None
-        seconds = max(0.0, min(limits.LIVE_QUERY_LONG_POLL_SECONDS, watch.wait_seconds, query.seconds))
+            self._database_idle_timer.adjust_operations_in_progress(1)
+        if group.empty_group_removal_timer is not None:
+            group.empty_group_removal_timer.cancel()
+            group.empty_group_removal_timer = None
+        seconds = max(0.0, min(limits.LIVE_QUERY_LONG_POLL_SECONDS, watch.max_wait_seconds, query.seconds))
         group.waiting_polls[waiter] = self._loop.call_later(seconds, self._on_poll_timeout, group, waiter)
         self._waiting_poll_count += 1
-        self._cpu_budget.waiting_poll_count += 1
+        self._live_query_cpu_budget.waiting_poll_count += 1
         if is_due or len(group.waiting_polls) == 1:
-            group.wake_event.set()
+            group.commit_or_new_poll_event.set()
         return waiter.response
 
     def on_commit(self) -> None:
@@ -194,7 +203,7 @@ class LongPollServer:
         if self._poll_groups_awaiting_commit:
             sleeping, self._poll_groups_awaiting_commit = self._poll_groups_awaiting_commit, {}
             for group in sleeping:
-                group.wake_event.set()
+                group.commit_or_new_poll_event.set()
 
     def stop(self) -> None:
         """Fail all polls, so that their clients move to another actor."""
@@ -206,7 +215,7 @@ class LongPollServer:
         for count, limit, where in (
             (self._waiting_poll_count, limits.WATCHERS, self._actor_service.name),
             (
-                self._cpu_budget.waiting_poll_count,
+                self._live_query_cpu_budget.waiting_poll_count,
                 limits.HOST_WATCHERS,
                 f"the host of {self._actor_service.name}",
             ),
@@ -215,18 +224,25 @@ class LongPollServer:
                 what = f"{where} has reached its limit of {limit:,} waiting live queries and change feeds"
                 raise Overloaded(what, limit, "Close some of them, or spread them over more replicas.")
 
-    async def _run_first_poll(self, query: Query, watch: Watch, position: str) -> Answer | Failure:
+    async def _run_first_poll(self, query: Query, watch: LongPollOptions, position: str) -> Answer | Failure:
         """Run the query of a client's first poll immediately, without sharing the result with other polls.
 
         The result is then as fresh as that of any other read.
         """
         answer = await self._run_read_query(
-            replace(query, watch=None, seconds=min(query.seconds, watch.run_seconds))
+            replace(query, watch=None, seconds=min(query.seconds, watch.query_timeout_seconds))
         )
         if isinstance(answer, Failure):
             return answer
-        is_known = bool(watch.digest) and results_digest(answer.results) == watch.digest
-        return replace(answer, results=[] if is_known else answer.results, seen=max(position, query.bookmark))
+        is_known = (
+            bool(watch.known_results_digest)
+            and hash_query_results(answer.results) == watch.known_results_digest
+        )
+        return replace(
+            answer,
+            results=[] if is_known else answer.results,
+            next_poll_bookmark=max(position, query.bookmark),
+        )
 
     async def _serve_poll_group(self, group: _LiveQueryPollGroup) -> None:
         """Rerun a live query after each commit, and respond to the polls that wait for it, until cancelled."""
@@ -242,8 +258,8 @@ class LongPollServer:
         due = [one for one in group.waiting_polls if one.needs_result_at_position(position)]
         if not due:
             self._poll_groups_awaiting_commit[group] = group.waiting_to_run_since = None
-            group.wake_event.clear()
-            await group.wake_event.wait()
+            group.commit_or_new_poll_event.clear()
+            await group.commit_or_new_poll_event.wait()
         elif not group.query.statements:
             for waiter in due:
                 self._respond_to_poll(group, waiter, self._build_empty_response(position, position))
@@ -251,7 +267,7 @@ class LongPollServer:
             run = await self._rerun_query(group, position)
             await _wait_until_group_has_poll(group)  # the run may have ended between two polls
             group.is_paused_for_cpu_budget = True
-            await self._cpu_budget.pause_until_cpu_cost_repaid(self._deliver_result(group, run))
+            await self._live_query_cpu_budget.pause_until_cpu_cost_repaid(self._deliver_result(group, run))
             group.is_paused_for_cpu_budget = False
 
     async def _rerun_query(self, group: _LiveQueryPollGroup, position: str) -> _LiveQueryRun:
@@ -261,19 +277,21 @@ class LongPollServer:
         waited = boottime() - due_at
         # A busy machine can make a fast query look slow, so it tries for a fast slot again at growing intervals.
         if group.is_query_slow and await _acquire_with_timeout(
-            semaphores.slow_queries, min(max(waited, SLOW_LIVE_QUERY_SECONDS), seconds - waited)
+            semaphores.slow_query_slots, min(max(waited, SLOW_LIVE_QUERY_SECONDS), seconds - waited)
         ):
-            run = await self._run_query_holding_semaphore(group, semaphores, semaphores.slow_queries)
+            run = await self._run_query_holding_semaphore(group, semaphores, semaphores.slow_query_slots)
         elif (left := due_at + seconds - boottime()) > 0 and await _acquire_with_timeout(
-            semaphores.fast_queries, left
+            semaphores.fast_query_slots, left
         ):
-            run = await self._run_query_holding_semaphore(group, semaphores, semaphores.fast_queries)
+            run = await self._run_query_holding_semaphore(group, semaphores, semaphores.fast_query_slots)
         else:
             run, group.is_query_slow = (
                 _LiveQueryRun(position, _connection_wait_timeout_failure(boottime() - due_at, seconds)),
                 False,
             )
-        is_overloaded = isinstance(run.response, Failure) and run.response.error == Overloaded.__name__
+        is_overloaded = (
+            isinstance(run.response, Failure) and run.response.error_class_name == Overloaded.__name__
+        )
         if is_overloaded and run.seconds >= seconds / 2:  # a timeout in the read queue, not a rejection
             run = _LiveQueryRun(
                 run.log_position_at_start, _connection_wait_timeout_failure(boottime() - due_at, seconds)
@@ -294,8 +312,8 @@ class LongPollServer:
         try:
             if (
                 group.query.only_reads
-                and slots is semaphores.fast_queries
-                and semaphores.slow_queries.locked()
+                and slots is semaphores.fast_query_slots
+                and semaphores.slow_query_slots.locked()
             ):
                 # A cancellation kills the child process. The start of the next one must not make this run look slow.
                 await self._run_read_query(replace(group.query, statements=(Statement("SELECT 1"),)))
@@ -311,12 +329,12 @@ class LongPollServer:
             reading = self._actor_service.spawn(read())
             await asyncio.wait([reading], timeout=SLOW_LIVE_QUERY_SECONDS)
             group.is_query_slow = not reading.done()
-            if group.is_query_slow and slots is semaphores.fast_queries:
-                if semaphores.slow_queries.locked():
+            if group.is_query_slow and slots is semaphores.fast_query_slots:
+                if semaphores.slow_query_slots.locked():
                     return _LiveQueryRun(run.log_position_at_start, None, boottime() - began)
-                await semaphores.slow_queries.acquire()
+                await semaphores.slow_query_slots.acquire()
                 slots.release()
-                slots = semaphores.slow_queries
+                slots = semaphores.slow_query_slots
             if not await _wait_for_query_unless_outdated(group, reading, run.log_position_at_start):
                 group.is_query_slow = False  # the statement may be fast in the newer state
                 return _LiveQueryRun(run.log_position_at_start)
@@ -324,7 +342,7 @@ class LongPollServer:
         finally:
             slots.release()
             if reading is not None and not reading.done():
-                cancel(number)
+                cancel_query_by_number(number)
 
     def _deliver_result(self, group: _LiveQueryPollGroup, run: _LiveQueryRun) -> float:
         """Send a live query's new result to the polls that have a different one. Return the CPU cost in seconds."""
@@ -336,7 +354,10 @@ class LongPollServer:
             _CHILD_PROCESS_OVERHEAD_SECONDS if group.query.only_reads else _QUERY_RUN_OVERHEAD_SECONDS
         )
         if isinstance(answer, Answer):
-            answer, digest = replace(answer, seen=run.log_position_at_start), results_digest(answer.results)
+            answer, digest = (
+                replace(answer, next_poll_bookmark=run.log_position_at_start),
+                hash_query_results(answer.results),
+            )
             cost_seconds += sum(one.meta.duration_ms for one in answer.results) / 1000
         elif isinstance(error_from_failure(answer), Invalid):
             cost_seconds += run.seconds
@@ -363,9 +384,17 @@ class LongPollServer:
             )
         return answer
 
-    def _build_empty_response(self, bookmark: str, seen: str) -> Answer:
+    def _build_empty_response(self, bookmark: str, next_poll_bookmark: str) -> Answer:
         service = self._actor_service
-        return Answer([], bookmark, service.name, service.region, self._is_primary, False, seen=seen)
+        return Answer(
+            [],
+            bookmark,
+            service.name,
+            service.region,
+            self._is_primary,
+            False,
+            next_poll_bookmark=next_poll_bookmark,
+        )
 
     def _on_poll_timeout(self, group: _LiveQueryPollGroup, waiter: _LongPoll) -> None:
         """Respond without results to a long poll that has timed out.
@@ -395,13 +424,13 @@ class LongPollServer:
             return
         timer.cancel()
         self._waiting_poll_count -= 1
-        self._cpu_budget.waiting_poll_count -= 1
+        self._live_query_cpu_budget.waiting_poll_count -= 1
         if not group.waiting_polls:
             self._start_group_removal_timer(group)
         waiter.response.resolve(answer)
 
     def _start_group_removal_timer(self, group: _LiveQueryPollGroup) -> None:
-        group.removal_timer = self._loop.call_later(
+        group.empty_group_removal_timer = self._loop.call_later(
             KEEP_UNPOLLED_QUERY_SECONDS, self._on_group_removal_timeout, group
         )
 
@@ -413,12 +442,12 @@ class LongPollServer:
 
     def _remove_poll_group(self, group: _LiveQueryPollGroup) -> None:
         """Forget a live query for which no long poll waits any more, and cancel it if it is running."""
-        if group.removal_timer is not None:
-            group.removal_timer.cancel()
+        if group.empty_group_removal_timer is not None:
+            group.empty_group_removal_timer.cancel()
         group.rerun_task.cancel()
         del self._poll_groups_by_query[group.encoded_query]
         self._poll_groups_awaiting_commit.pop(group, None)
-        self._idle_timer.adjust_operations_in_progress(-1)
+        self._database_idle_timer.adjust_operations_in_progress(-1)
 
 
 async def _acquire_with_timeout(slots: asyncio.Semaphore, seconds: float) -> bool:
@@ -431,8 +460,8 @@ async def _acquire_with_timeout(slots: asyncio.Semaphore, seconds: float) -> boo
 
 async def _wait_until_group_has_poll(group: _LiveQueryPollGroup) -> None:
     while not group.waiting_polls:
-        group.wake_event.clear()
-        await group.wake_event.wait()
+        group.commit_or_new_poll_event.clear()
+        await group.commit_or_new_poll_event.wait()
 
 
 async def _wait_for_query_unless_outdated(

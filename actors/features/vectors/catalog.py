@@ -45,7 +45,7 @@ _INDEX_REQUEST_FOR_COLUMN_SQL: Final = (
 _TABLE_EXISTS_SQL: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?"
 
 
-class IndexBuild(msgspec.Struct, frozen=True):
+class VectorIndexBuild(msgspec.Struct, frozen=True):
     """One version of a column's vector index. A column has two versions while the newer one is being built.
 
     The names of the table and the column come from an empty SQLite index on the column, called the anchor. They
@@ -58,9 +58,9 @@ class IndexBuild(msgspec.Struct, frozen=True):
     id: int
     metric: str
     dimensions: int
-    trained_rows: int
+    training_row_count: int
     buckets_per_search: int
-    oversampling: int
+    rerank_candidates_per_result: int
     recall: float
     first_unindexed_rowid: int | None
     unusable_reason: str
@@ -68,14 +68,14 @@ class IndexBuild(msgspec.Struct, frozen=True):
     column: str
 
     @property
-    def name(self) -> str:
+    def vec1_table_name(self) -> str:
         """The name of this index version's vec1 virtual table. It is also the prefix of its other schema objects."""
         return f"{VECTOR_SCHEMA_OBJECT_PREFIX}{self.id}"
 
     @property
     def unindexed_rowids_table(self) -> str:
         """The name of the table with the rowids whose entries in the vec1 table are out of date."""
-        return f"{self.name}_pending"
+        return f"{self.vec1_table_name}_pending"
 
 
 def has_table(connection: Connection, name: str) -> bool:
@@ -83,14 +83,14 @@ def has_table(connection: Connection, name: str) -> bool:
     return bool(list(connection.execute(_TABLE_EXISTS_SQL, (name,), can_cache=False)))
 
 
-def read_index_builds(connection: Connection) -> list[IndexBuild]:
+def read_index_builds(connection: Connection) -> list[VectorIndexBuild]:
     """Return all versions of all vector indexes, the oldest first."""
     if not has_table(connection, INDEX_BUILDS_TABLE):
         return []
     return [_index_build_from_row(row) for row in connection.execute(_ALL_INDEX_BUILDS_SQL, can_cache=False)]
 
 
-def read_index_builds_for_column(connection: Connection, table: str, column: str) -> list[IndexBuild]:
+def read_index_builds_for_column(connection: Connection, table: str, column: str) -> list[VectorIndexBuild]:
     """Return the versions of a column's vector index, the oldest first.
 
     Raise `apsw.SQLError` if the database has no vector index.
@@ -101,12 +101,12 @@ def read_index_builds_for_column(connection: Connection, table: str, column: str
     ]
 
 
-def _index_build_from_row(row: Row) -> IndexBuild:
-    return msgspec.convert(dict(zip(IndexBuild.__struct_fields__, row, strict=True)), IndexBuild)
+def _index_build_from_row(row: Row) -> VectorIndexBuild:
+    return msgspec.convert(dict(zip(VectorIndexBuild.__struct_fields__, row, strict=True)), VectorIndexBuild)
 
 
 def index_request_from_build(
-    connection: Connection, build: IndexBuild, *, with_model: bool = True
+    connection: Connection, build: VectorIndexBuild, *, with_model: bool = True
 ) -> VectorIndexRequest:
     """Return a `VectorIndexRequest` that would create the same vector index as `build`."""
     models = (
@@ -116,8 +116,8 @@ def index_request_from_build(
     )
     model = next((one for (one,) in list(models) if isinstance(one, bytes)), None)
     return VectorIndexRequest(
-        build.table, build.column, build.metric, build.dimensions, build.trained_rows, build.buckets_per_search,
-        build.oversampling, build.recall, model,
+        build.table, build.column, build.metric, build.dimensions, build.training_row_count, build.buckets_per_search,
+        build.rerank_candidates_per_result, build.recall, model,
     )  # fmt: skip
 
 
@@ -158,10 +158,10 @@ def _index_request_from_row(row: Row) -> VectorIndexRequest | None:
     except (UnicodeDecodeError, msgspec.ValidationError):
         return None
     is_valid = request.metric in DISTANCE_FUNCTIONS and 0 <= request.dimensions <= limits.VECTOR_DIMENSIONS
-    return request if is_valid and 0 <= request.recall <= 1 else None
+    return request if is_valid and 0 <= request.measured_recall <= 1 else None
 
 
-def case_folded_column_key(one: IndexBuild | VectorIndexRequest | VectorIndex) -> tuple[bytes, bytes]:
+def case_folded_column_key(one: VectorIndexBuild | VectorIndexRequest | VectorIndex) -> tuple[bytes, bytes]:
     """Return the names of the table and the column in the form in which SQLite compares them."""
     return one.table.encode().lower(), one.column.encode().lower()
 
@@ -170,7 +170,7 @@ def describe_indexes(connection: Connection) -> list[VectorIndex]:
     """Describe the newest version of each vector index. An index that is only requested counts as being built."""
     found = {
         case_folded_column_key(one): VectorIndex(
-            one.table, one.column, one.metric, one.dimensions, one.trained_rows, one.recall,
+            one.table, one.column, one.metric, one.dimensions, one.training_row_count, one.recall,
             one.first_unindexed_rowid is not None, one.unusable_reason,
         )
         for one in read_index_builds(connection)
@@ -179,7 +179,13 @@ def describe_indexes(connection: Connection) -> list[VectorIndex]:
     for one in filter(None, read_index_requests(connection, with_models=False)):
         if one.dimensions:
             found[case_folded_column_key(one)] = VectorIndex(
-                one.table, one.column, one.metric, one.dimensions, one.trained_rows, one.recall, building=True
+                one.table,
+                one.column,
+                one.metric,
+                one.dimensions,
+                one.trained_rows,
+                one.measured_recall,
+                building=True,
             )
         elif (dropped := found.get(case_folded_column_key(one))) is not None:
             found[case_folded_column_key(one)] = msgspec.structs.replace(dropped, building=True)

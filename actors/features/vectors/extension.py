@@ -53,7 +53,7 @@ class VectorExtension(EngineExtension):
             self.has_indexing_work, self._may_have_indexes = state
         return execution
 
-    def on_open(self) -> None:
+    def on_database_opened(self) -> None:
         """Schedule the indexer if the database has vector indexes, because a build may be incomplete."""
         self._indexer = VectorIndexer(self._engine.connection)
         try:
@@ -62,7 +62,7 @@ class VectorExtension(EngineExtension):
         except QUERY_ERRORS:  # the first step looks again, and reports an error that persists
             self.has_indexing_work = True
 
-    def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
+    def on_statement_compiled(self, sql: str, cursor: apsw.Cursor) -> None:
         """Schedule the indexer if the statement requests a vector index, or is a schema change that can affect one."""
         if VECTOR_SCHEMA_OBJECT_PREFIX not in sql.lower():
             self.has_indexing_work = self.has_indexing_work or self._may_have_indexes

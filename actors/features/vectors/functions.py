@@ -12,7 +12,7 @@ import apsw
 import msgspec
 
 from raylite.actors.features.vectors import catalog, vec1
-from raylite.actors.features.vectors.catalog import IndexBuild
+from raylite.actors.features.vectors.catalog import VectorIndexBuild
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.policies import limits
@@ -48,7 +48,7 @@ class VectorSqlFunctions(EngineExtension):
     def __init__(self, engine: Engine, on_backlog: Callable[[], None] = lambda: None) -> None:
         self._connection, self._authorizer = engine.connection, engine.authorizer
         self._set_sql_profiling, self._on_indexing_backlog = (
-            engine.tracer.set_scanned_row_counting,
+            engine.query_tracer.set_scanned_row_counting,
             on_backlog,
         )
         self._changed_row_count = 0
@@ -103,7 +103,7 @@ class VectorSqlFunctions(EngineExtension):
         except apsw.SQLError:
             return None
 
-    def _find_current_index_build(self, table: Value, column: Value) -> IndexBuild | None:
+    def _find_current_index_build(self, table: Value, column: Value) -> VectorIndexBuild | None:
         """Return the newest complete version of a column's vector index, or else the version that is being built."""
         if not (isinstance(table, str) and isinstance(column, str)):
             raise ParameterError("the names of the table and the column of a vector search must be text")
@@ -134,10 +134,10 @@ class VectorSqlFunctions(EngineExtension):
         if build is None:
             return None
         _check_query_vector(query, build)
-        if not (effort and build.trained_rows and build.first_unindexed_rowid is None):
+        if not (effort and build.training_row_count and build.first_unindexed_rowid is None):
             return None
         k = max(k, TOP_K_FOR_INDEX_TUNING)
-        count = k * max(MIN_RERANK_CANDIDATES_PER_RESULT, build.oversampling * effort)
+        count = k * max(MIN_RERANK_CANDIDATES_PER_RESULT, build.rerank_candidates_per_result * effort)
         if count > limits.VECTOR_CANDIDATES:
             return None
         probes = math.ceil(
@@ -151,7 +151,7 @@ class VectorSqlFunctions(EngineExtension):
                 if len(pending) == limits.VECTOR_CANDIDATES:
                     return None
                 nearest = self._select_rowids(
-                    f"{build.name}(?, ?)", query, f"{{k:{int(count)},nprobe:{probes}}}"
+                    f"{build.vec1_table_name}(?, ?)", query, f"{{k:{int(count)},nprobe:{probes}}}"
                 )
         except apsw.Error as error:
             if vec1.is_unreadable_index_error(error):  # for example, another version of vec1 wrote this state
@@ -190,7 +190,7 @@ class VectorSqlFunctions(EngineExtension):
             self._on_indexing_backlog()
 
 
-def _check_query_vector(query: Value, build: IndexBuild) -> None:
+def _check_query_vector(query: Value, build: VectorIndexBuild) -> None:
     size = len(query) if isinstance(query, bytes) else 0
     fits = isinstance(query, bytes) and size == VECTOR_ELEMENT_BYTES * build.dimensions
     if fits and math.hypot(*array("f", cast("bytes", query))) ** 2 <= MAX_SQUARED_NORM:

@@ -14,7 +14,7 @@ from raylite.actors.features.vectors.catalog import (
     CREATE_CATALOG_SQL,
     INDEX_BUILDS_TABLE,
     TRAINED_MODELS_TABLE,
-    IndexBuild,
+    VectorIndexBuild,
     case_folded_column_key,
 )
 from raylite.actors.sqlite.apsw_types import Connection, Row
@@ -128,7 +128,7 @@ class VectorIndexer:
             if build.table:
                 self._execute_statements(vector_schema.trigger_recreation_statements(self._connection, build))
 
-    def _find_build_with_outdated_triggers(self, builds: list[IndexBuild]) -> IndexBuild | None:
+    def _find_build_with_outdated_triggers(self, builds: list[VectorIndexBuild]) -> VectorIndexBuild | None:
         """Return an index version whose triggers were already outdated when the database was opened, if any.
 
         Later schema changes keep the triggers up to date.
@@ -140,7 +140,7 @@ class VectorIndexer:
             self._are_triggers_up_to_date = True
         return None
 
-    def _recreate_outdated_triggers(self, build: IndexBuild, builds: list[IndexBuild]) -> None:
+    def _recreate_outdated_triggers(self, build: VectorIndexBuild, builds: list[VectorIndexBuild]) -> None:
         """Recreate a vector index's triggers, which raylite 0.2.0 did not update after schema changes.
 
         If the old triggers can have missed row changes, also build the index again.
@@ -149,14 +149,14 @@ class VectorIndexer:
             one.id > build.id and case_folded_column_key(one) == case_folded_column_key(build)
             for one in builds
         )
-        may_lack_rows = build.trained_rows and vector_schema.has_user_trigger_firing_first(
+        may_lack_rows = build.training_row_count and vector_schema.has_user_trigger_firing_first(
             self._connection, build
         )
         self._execute_statements(vector_schema.trigger_recreation_statements(self._connection, build))
         if may_lack_rows and is_newest:
             self._create_index_build(catalog.index_request_from_build(self._connection, build))
 
-    def _apply_index_request(self, request: VectorIndexRequest, builds: list[IndexBuild]) -> None:
+    def _apply_index_request(self, request: VectorIndexRequest, builds: list[VectorIndexBuild]) -> None:
         if not request.dimensions:
             for build in builds:
                 if case_folded_column_key(build) == case_folded_column_key(request):
@@ -173,60 +173,66 @@ class VectorIndexer:
                     self._execute_sql("ROLLBACK TO request")
 
     def _create_index_build(self, request: VectorIndexRequest, problem: str = "") -> None:
-        if request.model is not None:
-            problem = vec1.describe_invalid_trained_model(request.model, request.metric, request.dimensions)
-        if problem or request.model is None:
+        if request.trained_index_model is not None:
+            problem = vec1.describe_invalid_trained_model(
+                request.trained_index_model, request.metric, request.dimensions
+            )
+        if problem or request.trained_index_model is None:
             request = request.as_untrained_request()
         else:
             request = msgspec.structs.replace(
                 request,
                 trained_rows=max(1, request.trained_rows),
-                probes=min(max(1, request.probes), limits.MAX_VECTOR_INDEX_BUCKETS),
-                oversampling=min(
-                    max(MIN_RERANK_CANDIDATES_PER_RESULT, request.oversampling), limits.VECTOR_CANDIDATES
+                buckets_per_search=min(max(1, request.buckets_per_search), limits.MAX_VECTOR_INDEX_BUCKETS),
+                rerank_candidates_per_result=min(
+                    max(MIN_RERANK_CANDIDATES_PER_RESULT, request.rerank_candidates_per_result),
+                    limits.VECTOR_CANDIDATES,
                 ),
             )
         fields = (
-            request.metric, request.dimensions, request.trained_rows, request.probes, request.oversampling,
-            request.recall, None if request.model is None else _MIN_ROWID, problem,
+            request.metric, request.dimensions, request.trained_rows, request.buckets_per_search,
+            request.rerank_candidates_per_result,
+            request.measured_recall, None if request.trained_index_model is None else _MIN_ROWID, problem,
         )  # fmt: skip
         self._execute_sql(CREATE_CATALOG_SQL)
         self._execute_sql(f"INSERT INTO {INDEX_BUILDS_TABLE} VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?)", *fields)
-        build = IndexBuild(self._connection.last_insert_rowid(), *fields, request.table, request.column)
+        build = VectorIndexBuild(self._connection.last_insert_rowid(), *fields, request.table, request.column)
         self._execute_statements(vector_schema.index_creation_statements(build))
         self._execute_statements(vector_schema.trigger_recreation_statements(self._connection, build))
-        if request.model is not None:
-            self._execute_sql(f"INSERT INTO {TRAINED_MODELS_TABLE} VALUES (?, ?)", build.id, request.model)
-            self._execute_sql(vec1.create_table_sql(build.name), request.model)
+        if request.trained_index_model is not None:
+            self._execute_sql(
+                f"INSERT INTO {TRAINED_MODELS_TABLE} VALUES (?, ?)", build.id, request.trained_index_model
+            )
+            self._execute_sql(vec1.create_table_sql(build.vec1_table_name), request.trained_index_model)
 
-    def _drop_index_build(self, build: IndexBuild) -> None:
+    def _drop_index_build(self, build: VectorIndexBuild) -> None:
         self._execute_statements(vector_schema.index_removal_statements(build))
         for table in (INDEX_BUILDS_TABLE, TRAINED_MODELS_TABLE):
             self._execute_sql(f"DELETE FROM {table} WHERE id = ?", build.id)
         self._readability_checked_build_ids.discard(build.id)  # the next build can get the same id
         self._read_errors_by_build_id.pop(build.id, None)
 
-    def _can_vec1_read_index(self, build: IndexBuild) -> bool:
+    def _can_vec1_read_index(self, build: VectorIndexBuild) -> bool:
         """Return whether the vec1 extension can read this index version.
 
         Each is tested once, because another release of vec1 may have written it.
         """
-        if build.trained_rows and build.id not in self._readability_checked_build_ids:
+        if build.training_row_count and build.id not in self._readability_checked_build_ids:
             try:
                 self._execute_sql(
-                    f"SELECT rowid FROM {build.name}(zeroblob({VECTOR_ELEMENT_BYTES * build.dimensions}), 1)"
+                    f"SELECT rowid FROM {build.vec1_table_name}(zeroblob({VECTOR_ELEMENT_BYTES * build.dimensions}), 1)"
                 )
             except apsw.Error as error:
                 self._mark_build_unreadable(build, error)
             self._readability_checked_build_ids.add(build.id)
         return build.id not in self._read_errors_by_build_id
 
-    def _mark_build_unreadable(self, build: IndexBuild, error: apsw.Error) -> None:
+    def _mark_build_unreadable(self, build: VectorIndexBuild, error: apsw.Error) -> None:
         if not vec1.is_unreadable_index_error(error):
             raise error
         self._read_errors_by_build_id[build.id] = f"vec1 cannot use the index: {error}"
 
-    def _rebuild_unreadable_index(self, build: IndexBuild) -> None:
+    def _rebuild_unreadable_index(self, build: VectorIndexBuild) -> None:
         """Rebuild a vector index that the vec1 extension cannot read, from its trained model and the table.
 
         If it has been rebuilt before, drop the model instead, so that searches scan every row.
@@ -241,8 +247,8 @@ class VectorIndexer:
         self._create_index_build(request, problem)
         self._columns_with_rebuilt_index.add(case_folded_column_key(build))
 
-    def _has_indexing_backlog(self, build: IndexBuild) -> bool:
-        if not build.trained_rows:
+    def _has_indexing_backlog(self, build: VectorIndexBuild) -> bool:
+        if not build.training_row_count:
             return False
         backlog = (
             f"SELECT 1 FROM {build.unindexed_rowids_table} LIMIT 1 OFFSET "
@@ -250,7 +256,7 @@ class VectorIndexer:
         )
         return build.first_unindexed_rowid is not None or bool(self._execute_sql(backlog))
 
-    def _index_pending_rows(self, build: IndexBuild) -> None:
+    def _index_pending_rows(self, build: VectorIndexBuild) -> None:
         """Add a bounded batch of rows to a vector index: rows that changed, and rows that were never indexed."""
         size = min(
             limits.VECTOR_BUILD_STEP_ROWS,
@@ -279,15 +285,15 @@ class VectorIndexer:
         if changed:
             self._execute_sql(f"DELETE FROM {build.unindexed_rowids_table} WHERE id <= ?", changed[-1])
         try:
-            self._execute_sql(f"DELETE FROM {build.name} WHERE rowid {_IN_JSON_ARRAY_SQL}", listed)
+            self._execute_sql(f"DELETE FROM {build.vec1_table_name} WHERE rowid {_IN_JSON_ARRAY_SQL}", listed)
             # A statement that inserts several rows would open a savepoint.
-            insert = f"INSERT INTO {build.name} (rowid, vector) VALUES (?, ?)"
+            insert = f"INSERT INTO {build.vec1_table_name} (rowid, vector) VALUES (?, ?)"
             self._connection.cursor().executemany(insert, [one for one in rows if one[1] is not None])
         except apsw.Error as error:
             self._mark_build_unreadable(build, error)
             raise
 
-    def _read_vectors(self, build: IndexBuild, condition: str, *params: Value) -> list[Row]:
+    def _read_vectors(self, build: VectorIndexBuild, condition: str, *params: Value) -> list[Row]:
         """Return the rowid and vector of each row that meets `condition`.
 
         The vector is None if the value is invalid, as one that was stored before the index existed can be.
@@ -307,7 +313,7 @@ class VectorIndexer:
         return list(self._connection.execute(sql, params, can_cache=False))
 
 
-def _is_build_obsolete(build: IndexBuild, builds: list[IndexBuild]) -> bool:
+def _is_build_obsolete(build: VectorIndexBuild, builds: list[VectorIndexBuild]) -> bool:
     """Return whether the indexed table has been dropped, or a newer version of the index replaces this one."""
     newer = [
         one

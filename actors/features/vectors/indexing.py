@@ -7,9 +7,9 @@ from typing import Final
 
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
-from raylite.actors.writer.jobs import InternalWriteJob, JobRunner
+from raylite.actors.writer.jobs import InternalWriteJob, InternalWriteJobRunner
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
@@ -36,7 +36,11 @@ class VectorIndexScheduler:
     """Queues the vector indexer's steps one at a time as writes, so that clients' writes run between them."""
 
     def __init__(
-        self, database_id: str, file: PrimaryDatabaseFile, runner: JobRunner, spawn: SpawnTask
+        self,
+        database_id: str,
+        file: PrimaryDatabaseFile,
+        runner: InternalWriteJobRunner,
+        spawn: SpawnTaskCallback,
     ) -> None:
         self._database_id, self._job_runner, self._spawn_task = database_id, runner, spawn
         self._vector_extension = file.engine.get_extension(VectorExtension)

@@ -24,10 +24,10 @@ class Kernel(Protocol):
     def boot_id(self) -> str:
         """Return an id that changes when the machine restarts."""
 
-    def sync_data(self, descriptor: int) -> None:
+    def fsync_file_data(self, descriptor: int) -> None:
         """Make a file's contents and size durable."""
 
-    def sync(self, descriptor: int) -> None:
+    def fsync(self, descriptor: int) -> None:
         """Make a file with all its metadata, or the names in a directory, durable."""
 
     def preallocate_file(self, descriptor: int, offset: int, size: int) -> None:

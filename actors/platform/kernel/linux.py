@@ -29,12 +29,12 @@ def boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
-def sync_data(descriptor: int) -> None:
+def fsync_file_data(descriptor: int) -> None:
     """Call `fdatasync`, which makes a file's contents and size durable but not its timestamps."""
     os.fdatasync(descriptor)
 
 
-def sync(descriptor: int) -> None:
+def fsync(descriptor: int) -> None:
     """Call `fsync` on a file or a directory."""
     os.fsync(descriptor)
 

@@ -72,7 +72,7 @@ def boot_id() -> str:
     return f"booted at {psutil.boot_time():.0f}"
 
 
-def sync(descriptor: int) -> None:
+def fsync(descriptor: int) -> None:
     """Make a file or directory durable with `F_FULLFSYNC`, which unlike `fsync` flushes the drive's cache.
 
     Fall back to `fsync` only if the file system lacks `F_FULLFSYNC`. An I/O error is never retried, because
@@ -90,9 +90,9 @@ def sync(descriptor: int) -> None:
         return
 
 
-def sync_data(descriptor: int) -> None:
-    """Make a file durable with a full `sync`, because macOS has no cheaper durable call."""
-    sync(descriptor)
+def fsync_file_data(descriptor: int) -> None:
+    """Make a file durable with a full `fsync`, because macOS has no cheaper durable call."""
+    fsync(descriptor)
 
 
 def preallocate_file(descriptor: int, offset: int, size: int) -> None:

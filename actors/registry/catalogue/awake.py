@@ -11,7 +11,7 @@ from raylite.policies.system import (
     PrimaryConfig,
     ReplicaConfig,
     database_of_actor,
-    primary_name,
+    primary_actor_name,
     primary_or_replica_directory,
 )
 
@@ -23,13 +23,13 @@ class AwakeDatabases:
 
     Attributes:
         entries_by_name: The catalogue entries, by database name.
-        dedicated_database_names: The names of the active databases that have their own actors.
+        databases_with_own_processes: The names of the active databases that have their own actors.
         hosted_database_count: The number of databases whose primaries run in shared host actors.
     """
 
     def __init__(self) -> None:
         self.entries_by_name: dict[str, DatabaseEntry] = {}
-        self.dedicated_database_names: dict[str, None] = {}
+        self.databases_with_own_processes: dict[str, None] = {}
         self.hosted_database_count = 0
         self._names_by_id: dict[str, str] = {}
         self._actor_names_by_host: dict[str, dict[str, None]] = {}
@@ -39,7 +39,7 @@ class AwakeDatabases:
         """Update the in-memory copy of a database's catalogue entry. None, or a hibernating entry, removes the copy."""
         if (before := self.entries_by_name.pop(name, None)) is not None:
             del self._names_by_id[before.database_id]
-            self.dedicated_database_names.pop(name, None)
+            self.databases_with_own_processes.pop(name, None)
             self.hosted_database_count -= bool(before.primary_host_actor)
             for actor, host in before.hosts_by_actor.items():
                 del self._actor_names_by_host[host][actor]
@@ -47,7 +47,7 @@ class AwakeDatabases:
             self.entries_by_name[name], self._names_by_id[entry.database_id] = entry, name
             self.hosted_database_count += bool(entry.primary_host_actor)
             if entry.state is DatabaseState.ACTIVE and not entry.primary_host_actor:
-                self.dedicated_database_names[name] = None
+                self.databases_with_own_processes[name] = None
             for actor, host in entry.hosts_by_actor.items():
                 self._actor_names_by_host.setdefault(host, {})[actor] = None
 
@@ -55,7 +55,7 @@ class AwakeDatabases:
         """Return the catalogue entry of the database with this id, or None if it is unknown or hibernating."""
         return self.entries_by_name.get(self._names_by_id.get(database_id, ""))
 
-    def host_of(self, actor: str) -> str:
+    def host_actor_running(self, actor: str) -> str:
         """Return the name of the host actor that runs a primary or replica, or "" if none does."""
         entry = self.entries_by_name.get(database_of_actor(actor))
         return entry.hosts_by_actor.get(actor, "") if entry else ""
@@ -81,11 +81,11 @@ class AwakeDatabases:
 
         If `host` is "", count the databases that have or have reserved dedicated actors instead.
         """
-        placed = self._actor_names_by_host.get(host, {}) if host else self.dedicated_database_names
+        placed = self._actor_names_by_host.get(host, {}) if host else self.databases_with_own_processes
         return len(placed) + sum(one == host for one in self._reserved_host_by_actor.values())
 
     @contextlib.contextmanager
-    def reserve_slot(self, actor: str, host: str) -> Generator[None]:
+    def reserve_host_actor_slot(self, actor: str, host: str) -> Generator[None]:
         """Reserve a slot in a host actor for a primary or replica, for the duration of the `with` block.
 
         The caller commits the placement inside the block. If `host` is "", the reservation counts toward the
@@ -110,7 +110,7 @@ def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryCo
 
 def primary_or_replica_config(entry: DatabaseEntry, actor: str) -> PrimaryOrReplicaConfig:
     """Return the configuration of a database's primary or replica."""
-    if actor == primary_name(entry.name):
+    if actor == primary_actor_name(entry.name):
         return primary_config(entry)
     region = region_of_replica(actor)
     return ReplicaConfig(

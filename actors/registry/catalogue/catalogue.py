@@ -93,7 +93,7 @@ class Catalogue:
 
         The lease proves that no newer registry has changed the catalogue.
         """
-        await self.run("SELECT 1")
+        await self.run_statement("SELECT 1")
 
     async def insert(self, entry: DatabaseEntry, former: str = "") -> None:
         """Add a database in the state CREATING. `former` is the id of the deleted database that it restores, or "".
@@ -105,7 +105,7 @@ class Catalogue:
         values = (
             entry.database_id, entry.name, _encode_members(entry.members), entry.region,
             ",".join(entry.replica_regions),
-            entry.replication, entry.created_us, DatabaseState.CREATING.value, entry.placement,
+            entry.replication, entry.created_at_unix_us, DatabaseState.CREATING.value, entry.placement_mode,
         )  # fmt: skip
         new = [
             Statement(
@@ -131,38 +131,38 @@ class Catalogue:
         try:
             await self._run_statements(*new)
         except ConstraintError:
-            if await self.run("SELECT 1 FROM deleted WHERE id = ?", entry.database_id):
+            if await self.run_statement("SELECT 1 FROM deleted WHERE id = ?", entry.database_id):
                 raise NotAllowed(
                     f"creating the fork {entry.name!r} after its deadline",
                     "The fork took so long that raylite treated it as abandoned. Create the fork again.",
                 ) from None
             raise DatabaseExists(entry.name) from None
 
-    async def update(self, entry: DatabaseEntry, members: Members | None = None) -> None:
+    async def update_database(self, entry: DatabaseEntry, members: Members | None = None) -> None:
         """Store a database's state, replication and placement, and its members if they are given."""
-        await self.run(
+        await self.run_statement(
             "UPDATE databases SET state = ?, replication = ?, replicas = ?, placement = ?, hosts = ?,"
             " members = coalesce(?, members) WHERE id = ?",
             entry.state.value,
             entry.replication,
             ",".join(entry.replica_regions),
-            entry.placement,
+            entry.placement_mode,
             msgspec.json.encode(entry.hosts_by_actor).decode(),
             _encode_members(members),
             entry.database_id,
         )
 
-    async def record_members(self, database_id: str, members: Members) -> None:
+    async def record_raft_membership(self, database_id: str, members: Members) -> None:
         """Store which followers hold an active database's log.
 
         Do nothing if the database is not active, because the update then comes from a deposed primary.
         """
         update = "UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND state = 'active'"
-        await self.run(update, _encode_members(members), database_id)
+        await self.run_statement(update, _encode_members(members), database_id)
 
     async def find_by_id(self, database_id: str) -> DatabaseEntry | None:
         """Return the database with this id, or None."""
-        rows = await self.run(f"{_SELECT_DATABASES_SQL} WHERE id = ?", database_id)
+        rows = await self.run_statement(f"{_SELECT_DATABASES_SQL} WHERE id = ?", database_id)
         return _decode_database_entry(rows[0]) if rows else None
 
     async def get_by_id_or_name(self, key: str) -> DatabaseEntry:
@@ -175,7 +175,7 @@ class Catalogue:
             " (SELECT became FROM former JOIN databases ON databases.id = became WHERE former.id = ?1),"
             " (SELECT id FROM databases WHERE name = ?1))"
         )
-        rows = await self.run(f"{_SELECT_DATABASES_SQL} WHERE id = {database_id}", key)
+        rows = await self.run_statement(f"{_SELECT_DATABASES_SQL} WHERE id = {database_id}", key)
         if not rows:
             raise DatabaseNotFound(key)
         return _decode_database_entry(rows[0])
@@ -196,14 +196,16 @@ class Catalogue:
     async def filter_existing_database_ids(self, database_ids: Sequence[str]) -> set[str]:
         """Return the subset of `database_ids` that exist in the catalogue."""
         ids = msgspec.json.encode(database_ids).decode()
-        rows = await self.run("SELECT id FROM databases WHERE id IN (SELECT value FROM json_each(?))", ids)
+        rows = await self.run_statement(
+            "SELECT id FROM databases WHERE id IN (SELECT value FROM json_each(?))", ids
+        )
         return {str(row[0]) for row in rows}
 
     async def database_ids(self) -> list[str]:
         """Return the ids of all databases."""
         found: list[str] = []
         select = f"SELECT id FROM databases WHERE id > ? ORDER BY id LIMIT {limits.CATALOGUE_ROWS_PER_QUERY}"
-        while rows := await self.run(select, found[-1] if found else ""):
+        while rows := await self.run_statement(select, found[-1] if found else ""):
             found += (str(row[0]) for row in rows)
         return found
 
@@ -219,16 +221,21 @@ class Catalogue:
     async def list_page(
         self, after: str, limit: int, *, pattern: str = "", offset: int = 0, awake: bool = False
     ) -> list[DatabaseEntry]:
-        """Return one page of databases, sorted by name. See `Registry.page`."""
+        """Return one page of databases, sorted by name. See `Registry.list_database_page`."""
         condition, values = _name_filter_sql_condition(pattern, awake)
         select = f"{_SELECT_DATABASES_SQL} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
-        return [_decode_database_entry(row) for row in await self.run(select, after, *values, limit, offset)]
+        return [
+            _decode_database_entry(row)
+            for row in await self.run_statement(select, after, *values, limit, offset)
+        ]
 
-    async def count(self, pattern: str = "", *, awake: bool = False) -> int:
+    async def count_databases(self, pattern: str = "", *, awake: bool = False) -> int:
         """Return the number of databases that match a GLOB pattern. Counting all databases needs no table scan."""
         condition, values = _name_filter_sql_condition(pattern, awake)
         select = f"SELECT count(*) FROM databases WHERE {condition}"
-        ((count,),) = await self.run(select if values or awake else "SELECT databases FROM totals", *values)
+        ((count,),) = await self.run_statement(
+            select if values or awake else "SELECT databases FROM totals", *values
+        )
         assert isinstance(count, int), "the table is STRICT"
         return count
 
@@ -238,12 +245,14 @@ class Catalogue:
         """Return one page of the databases in which one of the followers is a member, sorted by name."""
         condition, values = _has_follower_sql_condition(followers)
         select = f"{_SELECT_DATABASES_SQL} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
-        return [_decode_database_entry(row) for row in await self.run(select, after, *values, limit)]
+        return [
+            _decode_database_entry(row) for row in await self.run_statement(select, after, *values, limit)
+        ]
 
     async def count_databases_using_followers(self, followers: Collection[str]) -> int:
         """Return the number of databases in which one of the followers is a member."""
         condition, values = _has_follower_sql_condition(followers)
-        ((count,),) = await self.run(f"SELECT count(*) FROM databases WHERE {condition}", *values)
+        ((count,),) = await self.run_statement(f"SELECT count(*) FROM databases WHERE {condition}", *values)
         assert isinstance(count, int), "a count is an integer"
         return count
 
@@ -252,7 +261,9 @@ class Catalogue:
 
         Each database gets only the regions that its replication setting asks for.
         """
-        for replication, replicas in await self.run("SELECT DISTINCT replication, replicas FROM databases"):
+        for replication, replicas in await self.run_statement(
+            "SELECT DISTINCT replication, replicas FROM databases"
+        ):
             before = _decode_regions(replicas)
             wanted = ReplicationSetting.parse(str(replication)).wanted_replica_regions({*regions, *before})
             if not {*wanted} <= {*before}:
@@ -260,7 +271,7 @@ class Catalogue:
                     "UPDATE databases SET replicas = ? WHERE replication = ? AND "
                     f"replicas = ? AND NOT {_IS_AWAKE_SQL_CONDITION}"
                 )
-                await self.run(update, ",".join(wanted), replication, replicas)
+                await self.run_statement(update, ",".join(wanted), replication, replicas)
 
     async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
         """Replace a database with its tombstone, which frees its name."""
@@ -280,12 +291,14 @@ class Catalogue:
 
     async def tombstone_ids(self, until_us: int = (1 << 63) - 1) -> list[str]:
         """Return the ids of the databases that were deleted at or before `until_us`, oldest first."""
-        rows = await self.run("SELECT id FROM deleted WHERE deleted_us <= ? ORDER BY deleted_us", until_us)
+        rows = await self.run_statement(
+            "SELECT id FROM deleted WHERE deleted_us <= ? ORDER BY deleted_us", until_us
+        )
         return [str(row[0]) for row in rows]
 
     async def tombstones_awaiting_follower_drop(self) -> list[Tombstone]:
         """Return one page of tombstones, oldest first, of deleted databases whose data the followers may still hold."""
-        rows = await self.run(
+        rows = await self.run_statement(
             "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
             limits.CATALOGUE_ROWS_PER_QUERY,
         )
@@ -293,14 +306,14 @@ class Catalogue:
 
     async def mark_dropped_by_followers(self, database_id: str) -> None:
         """Record that all followers have dropped a deleted database."""
-        await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
+        await self.run_statement("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
     async def find_last_deleted_database(self, name: str) -> DeletedDatabase | None:
         """Return the most recently deleted database whose name or id is `name`, or None.
 
         Databases that have been undeleted since are skipped.
         """
-        rows = await self.run(
+        rows = await self.run_statement(
             f"SELECT {_COLUMNS_KEPT_FOR_UNDELETE}, id, members, deleted_us FROM former JOIN deleted USING (id) "
             "WHERE (?1 IN (id, name) OR id = (SELECT became FROM former WHERE id = ?1)) AND became = '' "
             "ORDER BY former.rowid DESC LIMIT 1",  # a clock may have been wrong
@@ -316,7 +329,7 @@ class Catalogue:
 
         Do nothing if the fork is in the catalogue.
         """
-        await self.run(
+        await self.run_statement(
             "INSERT OR IGNORE INTO deleted (id, members, deleted_us) "
             "SELECT ?1, NULL, ?2 WHERE NOT EXISTS (SELECT 1 FROM databases WHERE id = ?1)",
             database_id,
@@ -339,7 +352,7 @@ class Catalogue:
 
     async def has_recorded_system_rebuild(self, system_id: str) -> bool:
         """Return whether the catalogue has already recorded that this system was rebuilt from cold storage."""
-        return bool(await self.run("SELECT id FROM systems WHERE id = ?", system_id))
+        return bool(await self.run_statement("SELECT id FROM systems WHERE id = ?", system_id))
 
     async def record_system_rebuild(self, system_id: str, rebuilt: Mapping[str, RecoveryPoint]) -> None:
         """Record that the whole system was rebuilt from cold storage.
@@ -363,7 +376,7 @@ class Catalogue:
             Statement(insert, (database_id, msgspec.json.encode(rebuilt).decode())),
         )
 
-    async def run(self, sql: str, *params: Value) -> Sequence[tuple[Value, ...]]:
+    async def run_statement(self, sql: str, *params: Value) -> Sequence[tuple[Value, ...]]:
         """Run one statement and return its rows. A SELECT runs on a read connection."""
         return await self._run_statements(Statement(sql, params), expect_read=sql.startswith("SELECT"))
 

@@ -103,7 +103,7 @@ class DatabaseEntryStore:
         async with self.lock_database_name(entry.name):
             yield await self.get(entry.name, entry.database_id)
 
-    async def record_members(self, database_id: str, members: Members) -> None:
+    async def record_raft_membership(self, database_id: str, members: Members) -> None:
         """Store which followers hold a database's log, as its primary reports them.
 
         This needs no lock, because the record only tells the next primary whom to contact first.
@@ -111,7 +111,7 @@ class DatabaseEntryStore:
         entry = self.awake_databases.find_by_id(database_id)
         if entry is not None and entry.members == members:
             return
-        await self.catalogue.record_members(database_id, members)
+        await self.catalogue.record_raft_membership(database_id, members)
         entry = self.awake_databases.find_by_id(database_id)
         if entry is not None and entry.state is DatabaseState.ACTIVE:
             self.awake_databases.update_entry(entry.name, msgspec.structs.replace(entry, members=members))
@@ -121,7 +121,7 @@ class DatabaseEntryStore:
     async def commit_entry(self, entry: DatabaseEntry, members: Members | None = None) -> DatabaseEntry:
         """Store a database's changed catalogue entry, with new members if given. Return the stored entry."""
         with self._mark_for_reload_on_error(entry.name):
-            await self.catalogue.update(entry, members)
+            await self.catalogue.update_database(entry, members)
         current = self.awake_databases.find_by_id(entry.database_id) or entry
         entry = msgspec.structs.replace(entry, members=members or current.members)
         self.awake_databases.update_entry(entry.name, entry)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.actors import InternalRegistryMethods
+from raylite.actors.ports.actors import RegistryMethodsForActors
 from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.primary import Primary
 from raylite.policies.config import Config
@@ -34,7 +34,7 @@ class CataloguePrimary(Primary):
         config: PrimaryConfig,
         settings: Settings,
         environment: ActorEnvironment,
-        registrar: InternalRegistryMethods,
+        registrar: RegistryMethodsForActors,
         opened: Callable[[], Awaitable[None]],
         problems: Callable[[], Sequence[str]],
     ) -> None:
@@ -51,7 +51,7 @@ class CataloguePrimary(Primary):
     def _actor_name(self) -> str:
         return REGISTRY_ACTOR_NAME
 
-    def registry_client(self) -> InternalRegistryMethods:
+    def registry_client(self) -> RegistryMethodsForActors:
         """Return the registry itself, which this primary calls without Ray."""
         return self._registry
 
@@ -76,9 +76,9 @@ class CataloguePrimary(Primary):
     @property
     def members(self) -> Members:
         """The followers that hold the catalogue's log, as far as this primary knows them."""
-        return self.replicator.core.members if self.replicator else self.config.members
+        return self.replicator.state_machine.members if self.replicator else self.config.members
 
-    def time_us(self) -> int:
+    def quorum_unix_time_us(self) -> int:
         """Return the current Unix time in microseconds, according to the clocks of a majority of followers."""
         return self._log_timestamp_us()
 

@@ -12,7 +12,7 @@ from raylite.policies.errors import ConstraintError, OutcomeUnknown
 from raylite.policies.query import Statement, Value
 from raylite.policies.versions import check_stored_format_version
 
-RunStatements = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
+SqlTransactionRunner = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 """Runs statements in one durable transaction, and returns the rows of the last."""
 
 MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
@@ -69,7 +69,7 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"
 
 
-async def migrate(run: RunStatements, migrations: Sequence[Sequence[str]] = MIGRATIONS) -> None:
+async def migrate(run: SqlTransactionRunner, migrations: Sequence[Sequence[str]] = MIGRATIONS) -> None:
     """Apply the schema migrations that the catalogue lacks.
 
     If it lacks none, nothing is written, so that the catalogue can be opened on a full disk. The migrations
@@ -94,7 +94,7 @@ async def migrate(run: RunStatements, migrations: Sequence[Sequence[str]] = MIGR
     check_stored_format_version("the catalogue", applied, len(migrations))
 
 
-async def _count_applied_migrations(run: RunStatements) -> int:
+async def _count_applied_migrations(run: SqlTransactionRunner) -> int:
     if not await run(Statement("SELECT 1 FROM sqlite_schema WHERE name = 'migrations'", ())):
         return 0
     ((number,),) = await run(Statement("SELECT max(number) FROM migrations", ()))

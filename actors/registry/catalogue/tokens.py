@@ -10,14 +10,14 @@ from raylite.policies.errors import ConstraintError, NotAllowed
 from raylite.policies.query import Value
 from raylite.policies.tokens import Scope, Token
 
-RunStatement = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
+SqlStatementRunner = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 """Runs one statement with its parameters in the catalogue, and returns its rows. A write is durable on return."""
 
 
 class TokenStore:
     """Reads and writes API tokens. A write is durable when its method returns."""
 
-    def __init__(self, run: RunStatement) -> None:
+    def __init__(self, run: SqlStatementRunner) -> None:
         self._run_statement = run
 
     async def add(self, token: Token) -> None:
@@ -41,7 +41,7 @@ class TokenStore:
             raise NotAllowed(f"creating more than {limits.TOKENS:,} tokens", "Revoke unused tokens first.")
         log.write_audit_record(log.AuditRecord("", "create token", token.name, log.AUDIT_OUTCOME_SUCCEEDED))
 
-    async def all(self) -> list[Token]:
+    async def list_tokens(self) -> list[Token]:
         """Return all tokens, sorted by name."""
         columns = "id, name, digest, scope, database_id, created_us, expires_us"
         return [

@@ -19,7 +19,7 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
 from raylite.actors.registry.draining.follower_replacement import DrainingFollowerReplacer
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.audit import FollowerLogAudit
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, Error, NotAllowed
@@ -40,7 +40,7 @@ class DrainCoordinator:
     def __init__(
         self,
         primary: CataloguePrimary,
-        surveyor: NodeSurveyor,
+        surveyor: FollowerNodeMonitor,
         evacuation: NodeEvacuator,
         retirement: DrainingFollowerReplacer,
         audit: FollowerLogAudit,
@@ -48,7 +48,11 @@ class DrainCoordinator:
         settings: Settings,
         survey_soon: Callable[[], None],
     ) -> None:
-        self._catalogue_primary, self._node_surveyor, self._node_evacuator = primary, surveyor, evacuation
+        self._catalogue_primary, self._follower_node_monitor, self._node_evacuator = (
+            primary,
+            surveyor,
+            evacuation,
+        )
         self._follower_replacer, self._follower_log_audit, self._cluster = retirement, audit, cluster
         self._settings, self._request_node_check = settings, survey_soon
         self._drain_status_by_node: dict[str, DrainStatus] = {}
@@ -70,10 +74,10 @@ class DrainCoordinator:
                     await self._drain_check_requested.wait()
 
     async def start_drain(self, node: str) -> DrainStatus:
-        """Start to drain a node, and return the progress. See `Registry.drain`."""
+        """Start to drain a node, and return the progress. See `Registry.start_node_drain`."""
         async with self._drain_check_lock:  # two requests must not each count on the other's node
             if node not in await self._cluster.draining_nodes():
-                if not self._has_node_to_move_to(await self._node_surveyor.live_nodes(), (node,)):
+                if not self._has_node_to_move_to(await self._follower_node_monitor.live_nodes(), (node,)):
                     raise NotAllowed(
                         f"draining node {node[:8]}",
                         f"Nothing was changed, because {_NO_OTHER_NODE_MESSAGE}. Add a node first, or stop raylite "
@@ -85,7 +89,7 @@ class DrainCoordinator:
         return status
 
     async def undo_drain(self, node: str) -> None:
-        """Undo the drain of a node. See `Registry.undrain`."""
+        """Undo the drain of a node. See `Registry.undo_node_drain`."""
         async with self._drain_check_lock:
             if (await self._cluster.draining_nodes()).get(node):
                 raise NotAllowed(
@@ -100,19 +104,25 @@ class DrainCoordinator:
         await self._advance_drains_if_due()
         if node in self._drain_status_by_node:
             return self._drain_status_by_node[node]
-        is_in_use = any(one.id == node and not one.draining for one in await self._node_surveyor.live_nodes())
+        is_in_use = any(
+            one.id == node and not one.draining for one in await self._follower_node_monitor.live_nodes()
+        )
         return None if is_in_use else DrainStatus(node)
 
     def add_drains_to_overview(self, overview: SystemOverview) -> SystemOverview:
         """Return the overview with the drains' progress added, and without the followers that drains have stopped."""
-        actors = tuple(one for one in overview.actors if one not in self._node_surveyor.drained_followers)
+        actors = tuple(
+            one
+            for one in overview.actors
+            if one not in self._follower_node_monitor.followers_stopped_by_drain
+        )
         return msgspec.structs.replace(
             overview, actors=actors, drains=tuple(self._drain_status_by_node.values())
         )
 
     def _has_node_to_move_to(self, nodes: Sequence[Node], leaving: Collection[str]) -> bool:
-        held = {site.node for site in self._node_surveyor.follower_locations}
-        return not self._settings.virtual and has_usable_node_after_drain(nodes, held, leaving)
+        held = {site.node for site in self._follower_node_monitor.follower_locations}
+        return not self._settings.simulated_region_names and has_usable_node_after_drain(nodes, held, leaving)
 
     async def _advance_drains_if_due(self) -> None:
         async with self._drain_check_lock:
@@ -124,7 +134,7 @@ class DrainCoordinator:
                 and (not draining or boottime() < self._next_drain_check_at)
             ):
                 return
-            await self._advance_drains(draining)
+            await self._advance_node_drains(draining)
             if draining != self._draining_nodes_at_last_check:
                 self._request_node_check()
             self._draining_nodes_at_last_check, self._next_drain_check_at = (
@@ -132,9 +142,12 @@ class DrainCoordinator:
                 boottime() + limits.DRAINED_NODE_RECHECK_SECONDS,
             )
 
-    async def _advance_drains(self, draining: Mapping[str, bool]) -> None:
+    async def _advance_node_drains(self, draining: Mapping[str, bool]) -> None:
         """Update the status of each draining node, and start the next actor moves and follower replacements."""
-        nodes, sites = await self._node_surveyor.live_nodes(), self._node_surveyor.follower_locations
+        nodes, sites = (
+            await self._follower_node_monitor.live_nodes(),
+            self._follower_node_monitor.follower_locations,
+        )
         alive, can_leave = {node.id for node in nodes}, self._has_node_to_move_to(nodes, draining)
         actors = await self._find_actors_on_nodes(alive.intersection(draining), sites)
         statuses: dict[str, DrainStatus] = {}
@@ -157,7 +170,9 @@ class DrainCoordinator:
             self._node_evacuator.start_cold_storage_flush()
         self._log_drain_status_changes(statuses)
         done = {node for node, status in statuses.items() if status.done}
-        self._node_surveyor.drained_followers = {site.follower for site in sites if site.node in done}
+        self._follower_node_monitor.followers_stopped_by_drain = {
+            site.follower for site in sites if site.node in done
+        }
         self._drain_status_by_node = {
             node: one for node, one in statuses.items() if node in alive or node not in done
         }
@@ -189,13 +204,13 @@ class DrainCoordinator:
         databases = await self._follower_replacer.count_databases_using_followers(followers)
         if databases and is_alive and not found.by_ray and not running.issuperset(followers):
             await self._cluster.start_followers(sites)  # a new database chose them just before the drain
-        if databases or not self._node_surveyor.has_scanned_disks or not running.issubset(followers):
+        if databases or not self._follower_node_monitor.has_scanned_disks or not running.issubset(followers):
             return msgspec.structs.replace(found, databases=databases)
         await self._stop_followers(followers, found.actors)
         return msgspec.structs.replace(found, actors=())
 
     def _describe_drain_blocker(self, status: DrainStatus, can_leave: bool) -> str:
-        if not self._node_surveyor.has_scanned_disks:
+        if not self._follower_node_monitor.has_scanned_disks:
             return "the registry is still looking for followers"
         if not status.done and not can_leave:
             return _NO_OTHER_NODE_MESSAGE
@@ -217,7 +232,7 @@ class DrainCoordinator:
         ]
         for listing in (
             self._cluster.host_names,
-            self._cluster.dedicated_actor_names,
+            self._cluster.own_process_database_actor_names,
             self._cluster.gateway_names,
         ):
             names += await listing()
@@ -231,8 +246,8 @@ class DrainCoordinator:
         """
         if running:
             await self._cluster.store_registry_members(self._catalogue_primary.members)
-        self._node_surveyor.drained_followers.update(followers)
-        self._follower_log_audit.forget_followers(followers)
+        self._follower_node_monitor.followers_stopped_by_drain.update(followers)
+        self._follower_log_audit.discard_results_for_followers(followers)
         for follower in running:
             await self._cluster.kill_actor(follower)
 
@@ -240,4 +255,4 @@ class DrainCoordinator:
         for node, status in statuses.items():
             before = self._drain_status_by_node.get(node)
             if before is None or before.done != status.done:
-                log.write_event(log.Event("state", f"node {node[:8]} is {status.summary}"))
+                log.write_log_event(log.LogEvent("state", f"node {node[:8]} is {status.summary}"))

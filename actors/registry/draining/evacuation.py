@@ -16,13 +16,13 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.ports.rpc import actor_display_name
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS, DatabaseMover
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.routing.routing import Routing
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
@@ -34,7 +34,7 @@ from raylite.policies.system import (
     FollowerLocation,
     Settings,
     database_of_actor,
-    primary_name,
+    primary_actor_name,
 )
 
 ItemT = TypeVar("ItemT")
@@ -42,7 +42,7 @@ ItemT = TypeVar("ItemT")
 _PAUSE_AFTER_ACTOR_MOVE_SECONDS: Final = 0.1
 """Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
 _MAX_CONCURRENT_HOSTED_MOVES: Final = 16
-_MAX_CONCURRENT_DEDICATED_MOVES: Final = 2 * limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE
+_MAX_CONCURRENT_OWN_PROCESS_ACTOR_MOVES: Final = 2 * limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE
 """Maximum number of dedicated actors that move at a time. Processes that start together delay each other."""
 
 
@@ -64,13 +64,13 @@ class NodeEvacuator:
         databases: DatabaseEntryStore,
         moves: DatabaseMover,
         hosts: HostPool,
-        surveyor: NodeSurveyor,
+        surveyor: FollowerNodeMonitor,
         route_publisher: RoutePublisher,
         cluster: Cluster,
         settings: Settings,
-        spawn: SpawnTask,
+        spawn: SpawnTaskCallback,
     ) -> None:
-        self._databases, self._database_mover, self._host_pool, self._node_surveyor = (
+        self._database_entry_store, self._database_mover, self._host_pool, self._follower_node_monitor = (
             databases,
             moves,
             hosts,
@@ -85,7 +85,7 @@ class NodeEvacuator:
         self._moving_actors: set[str] = set()
         self._is_flushing_to_cold_storage = False
         self._hosted_move_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_HOSTED_MOVES)
-        self._dedicated_move_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_DEDICATED_MOVES)
+        self._own_process_actor_move_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_OWN_PROCESS_ACTOR_MOVES)
         self.move_errors_by_actor: dict[str, str] = {}
         self.primary_moves_done_event = asyncio.Event()
         self.primary_moves_done_event.set()
@@ -103,12 +103,15 @@ class NodeEvacuator:
         seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS
         primaries = (
             REGISTRY_ACTOR_NAME,
-            *map(primary_name, self._databases.awake_databases.dedicated_database_names),
+            *map(primary_actor_name, self._database_entry_store.awake_databases.databases_with_own_processes),
         )
         await asyncio.gather(
-            *(self._cluster.actor_proxy(Primary, one, seconds=seconds).flush() for one in primaries),
             *(
-                self._cluster.actor_proxy(Host, one, seconds=seconds).flush()
+                self._cluster.actor_proxy(Primary, one, seconds=seconds).flush_to_cold_storage()
+                for one in primaries
+            ),
+            *(
+                self._cluster.actor_proxy(Host, one, seconds=seconds).flush_to_cold_storage()
                 for one in self._host_pool.host_names
             ),
             return_exceptions=True,
@@ -133,7 +136,7 @@ class NodeEvacuator:
                 _evacuation_order_of_actor(actor) <= stage or actor in self.move_errors_by_actor
             ):
                 self._moving_actors.add(actor)
-                self._spawn_task(self._attempt_move(actor, node, moved))
+                self._spawn_task(self._attempt_actor_move(actor, node, moved))
         self._update_primary_moves_done_event()
 
     def _update_primary_moves_done_event(self) -> None:
@@ -145,7 +148,7 @@ class NodeEvacuator:
         else:
             self.primary_moves_done_event.set()
 
-    async def _attempt_move(self, actor: str, node: str, moved: Callable[[], None]) -> None:
+    async def _attempt_actor_move(self, actor: str, node: str, moved: Callable[[], None]) -> None:
         try:
             await self._move_actor(actor, node)
         except Error as error:
@@ -168,11 +171,11 @@ class NodeEvacuator:
         elif actor == REGISTRY_ACTOR_NAME:
             await self._move_registry(node)
         elif is_primary_or_replica(actor):
-            async with self._dedicated_move_semaphore:
+            async with self._own_process_actor_move_semaphore:
                 await self._move_dedicated_actor(actor, node)
         else:
             region = next(
-                (one.region for one in await self._node_surveyor.live_nodes() if one.id == node), ""
+                (one.region for one in await self._follower_node_monitor.live_nodes() if one.id == node), ""
             )
             await self._cluster.move_gateway(actor, (await self._choose_follower_near_region(region)).node)
 
@@ -182,21 +185,21 @@ class NodeEvacuator:
         An interrupted change is safe, but its caller would not learn the outcome.
         """
         until = boottime() + PRIMARY_DRAIN_TIMEOUT_SECONDS
-        while self._databases.has_change_in_progress and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
+        while self._database_entry_store.has_change_in_progress and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
             await asyncio.sleep(PRIMARY_DRAIN_TIMEOUT_SECONDS / 100)
-        log.write_event(log.Event("state", f"moving the registry off node {node[:8]}"))
+        log.write_log_event(log.LogEvent("state", f"moving the registry off node {node[:8]}"))
         await self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).replace_registry(node)
 
     async def _move_dedicated_actor(self, actor: str, node: str) -> None:
-        entry, destination = self._databases.find_active_database(database_of_actor(actor)), ""
+        entry, destination = self._database_entry_store.find_active_database(database_of_actor(actor)), ""
         if (
             entry is not None
-            and actor == primary_name(entry.name)
-            and node in self._node_surveyor.draining_node_ids
+            and actor == primary_actor_name(entry.name)
+            and node in self._follower_node_monitor.draining_node_ids
         ):
             destination = (await self._choose_follower_near_region(entry.region)).node
             await self._prefetch_database_file_to_node(entry, destination)
-        if node in self._node_surveyor.draining_node_ids:  # the drain may have been undone meanwhile
+        if node in self._follower_node_monitor.draining_node_ids:  # the drain may have been undone meanwhile
             await self._database_mover.relocate_dedicated_actor(actor, node, destination)
 
     async def _evacuate_and_stop_host(self, host: HostSupervisor) -> None:
@@ -206,19 +209,19 @@ class NodeEvacuator:
             return
         rates = dict(host.busiest_actor_query_rates)
         guests = sorted(
-            self._databases.awake_databases.actors_assigned_to_host(host.name),
+            self._database_entry_store.awake_databases.actors_assigned_to_host(host.name),
             key=lambda one: -rates.get(one, 0.0),
         )
         await run_with_concurrency_limit(
             self._hosted_move_semaphore, partial(self._move_hosted_actor, host), guests
         )
-        await self._host_pool.remove(host.name)
+        await self._host_pool.stop_empty_host(host.name)
 
     async def _move_hosted_actor(self, source: HostSupervisor, actor: str) -> None:
-        entry, node = self._databases.find_active_database(database_of_actor(actor)), ""
+        entry, node = self._database_entry_store.find_active_database(database_of_actor(actor)), ""
         if entry is None or not source.is_draining:
             return
-        if actor == primary_name(entry.name):
+        if actor == primary_actor_name(entry.name):
             node = await self._database_mover.choose_target_node(actor, source)
             await self._prefetch_database_file_to_node(entry, node)
         if source.is_draining:
@@ -232,17 +235,17 @@ class NodeEvacuator:
         Raises an `Error` if the move must wait: the download failed, or the primary's current node may hold the
         only evidence of a lost write.
         """
-        actor, state = primary_name(entry.name), ""
+        actor, state = primary_actor_name(entry.name), ""
         primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor)
         with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log
             state = (await primary.status()).state
             if state != PRIMARY_BLOCKED_STATE:
-                await primary.flush()
+                await primary.flush_to_cold_storage()
         if state == PRIMARY_BLOCKED_STATE:  # a primary elsewhere would open without the missing write
             raise Unreachable(
                 actor, "its node may hold the only evidence of a lost write. See `raylite status`"
             )
-        sites = await self._node_surveyor.available_follower_locations(cached=True)
+        sites = await self._follower_node_monitor.available_follower_locations(cached=True)
         if name := next((site.follower for site in sites if site.node == node), ""):
             follower = self._cluster.actor_proxy(
                 Follower, name, seconds=limits.NODE_DRAIN_DB_COPY_TIMEOUT_SECONDS
@@ -251,7 +254,7 @@ class NodeEvacuator:
 
     async def _choose_follower_near_region(self, region: str) -> FollowerLocation:
         """Return the location of a follower on a node that is not draining, as near to `region` as possible."""
-        sites = [*await self._node_surveyor.available_follower_locations()]
+        sites = [*await self._follower_node_monitor.available_follower_locations()]
         if not sites:
             raise Unreachable("the other nodes", "none of them runs a follower yet")
         regions = [site.region for site in sites]

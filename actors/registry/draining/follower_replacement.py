@@ -12,7 +12,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import run_with_concurrency_limit
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFORE_EVICTION, Hibernator
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.service.service import ActorService
@@ -20,7 +20,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
 from raylite.policies.quorum import Members
-from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, primary_actor_name
 
 _MAX_DATABASES_REPLACING_FOLLOWERS: Final = 64
 _DATABASES_PER_CATALOGUE_READ: Final = 8 * _MAX_DATABASES_REPLACING_FOLLOWERS
@@ -45,29 +45,35 @@ class DrainingFollowerReplacer:
         self,
         primary: CataloguePrimary,
         databases: DatabaseEntryStore,
-        surveyor: NodeSurveyor,
+        surveyor: FollowerNodeMonitor,
         waking: DatabaseWaker,
         hibernation: Hibernator,
         cluster: Cluster,
     ) -> None:
-        self._catalogue_primary, self._databases, self._node_surveyor = primary, databases, surveyor
+        self._catalogue_primary, self._database_entry_store, self._follower_node_monitor = (
+            primary,
+            databases,
+            surveyor,
+        )
         self._database_waker, self._hibernator, self._cluster = waking, hibernation, cluster
         self._concurrent_databases_semaphore = asyncio.Semaphore(_MAX_DATABASES_REPLACING_FOLLOWERS)
         self._spare_followers_already_probed: set[str] = set()
         self._followers_to_replace: Collection[str] = ()
-        self._replacement_requested = asyncio.Event()
+        self._replacement_requested_event = asyncio.Event()
         self.last_error_message = ""
 
     async def count_databases_using_followers(self, followers: Collection[str]) -> int:
         """Return the number of databases, including the catalogue, in which one of the followers is still a member."""
         in_catalogue = bool(_followers_that_are_members(self._catalogue_primary.members, followers))
-        return in_catalogue + await self._databases.catalogue.count_databases_using_followers(followers)
+        return in_catalogue + await self._database_entry_store.catalogue.count_databases_using_followers(
+            followers
+        )
 
     def set_followers_to_replace(self, followers: Collection[str]) -> None:
         """Set the followers to replace in all databases. A running pass over the databases switches to the new set."""
         self._followers_to_replace = followers
         if followers:
-            self._replacement_requested.set()
+            self._replacement_requested_event.set()
         else:
             self.last_error_message = ""
 
@@ -78,11 +84,11 @@ class DrainingFollowerReplacer:
         which the databases' availability depends is moving.
         """
         while True:
-            await self._replacement_requested.wait()
+            await self._replacement_requested_event.wait()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_WAIT_FOR_PRIMARY_MOVES_SECONDS):
                     await is_quiet.wait()
-            self._replacement_requested.clear()
+            self._replacement_requested_event.clear()
             try:
                 await self._wait_for_spare_followers()
                 await self._replace_in_all_databases()
@@ -96,7 +102,7 @@ class DrainingFollowerReplacer:
 
         Without enough replacements, every database would be woken in vain.
         """
-        names = [site.follower for site in await self._node_surveyor.available_follower_locations()]
+        names = [site.follower for site in await self._follower_node_monitor.available_follower_locations()]
         if len(names) < limits.FOLLOWERS:
             raise Unreachable(
                 "waiting for followers to start", f"the other nodes have {len(names)} of {limits.FOLLOWERS}"
@@ -117,7 +123,7 @@ class DrainingFollowerReplacer:
         failure: Error | None = None
         awake = [
             one
-            for one in self._databases.awake_databases.entries_by_name.values()
+            for one in self._database_entry_store.awake_databases.entries_by_name.values()
             if _followers_that_are_members(one.members, self._followers_to_replace)
         ]
         batch: Sequence[DatabaseEntry | None] = [None, *awake]
@@ -131,7 +137,7 @@ class DrainingFollowerReplacer:
                 failure, self.last_error_message = failure or error, error.summary
             batch = []
             while not batch and (
-                page := await self._databases.catalogue.list_databases_using_followers(
+                page := await self._database_entry_store.catalogue.list_databases_using_followers(
                     self._followers_to_replace, after, _DATABASES_PER_CATALOGUE_READ
                 )
             ):
@@ -151,19 +157,19 @@ class DrainingFollowerReplacer:
         except DatabaseNotFound:
             return
         except Error as error:
-            name = entry.name if entry else REGISTRY_DATABASE
+            name = entry.name if entry else REGISTRY_DATABASE_NAME
             raise Unreachable(f"could not replace a follower of database {name!r}", error.summary) from error
 
     async def _wake_and_replace_followers(self, seen: DatabaseEntry) -> None:
-        was_awake = self._databases.find_active_database(seen.name) is not None
+        was_awake = self._database_entry_store.find_active_database(seen.name) is not None
         entry = await self._database_waker.wake(seen.name, briefly=True)
         await self._ask_primary_to_replace_followers(
-            primary_name(entry.name), entry.primary_host_actor, entry.members
+            primary_actor_name(entry.name), entry.primary_host_actor, entry.members
         )
         for _ in range(
             0 if was_awake else _MAX_ATTEMPTS_TO_HIBERNATE_AGAIN
         ):  # a database that is in use stays awake
-            current = self._databases.awake_databases.find_by_id(entry.database_id)
+            current = self._database_entry_store.awake_databases.find_by_id(entry.database_id)
             with contextlib.suppress(Error):
                 if current is None or await self._hibernator.hibernate(
                     current, MIN_IDLE_SECONDS_BEFORE_EVICTION, compacts=True

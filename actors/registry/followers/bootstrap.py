@@ -11,12 +11,12 @@ from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.registry.followers.calls import FollowerClient
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.lru import SqlCache
+from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.placement.followers import choose_followers
 from raylite.policies.quorum import Member, Members, is_quorum
 from raylite.policies.regions import Regions
@@ -31,10 +31,14 @@ class LogBootstrapper:
     Each follower first joins the database as a member, and then creates the log. Both steps are idempotent.
     """
 
-    def __init__(self, followers: FollowerClient, surveyor: NodeSurveyor, regions: Regions) -> None:
-        self._follower_client, self._node_surveyor, self._region_coordinates = followers, surveyor, regions
+    def __init__(self, followers: FollowerClient, surveyor: FollowerNodeMonitor, regions: Regions) -> None:
+        self._follower_client, self._follower_node_monitor, self._region_coordinates = (
+            followers,
+            surveyor,
+            regions,
+        )
         self._background_bootstrap_tasks: set[asyncio.Task[Member | None]] = set()
-        self._bootstrapped_members_by_database: SqlCache[Members | None] = SqlCache(
+        self._bootstrapped_members_by_database: BoundedStringKeyCache[Members | None] = BoundedStringKeyCache(
             _BOOTSTRAPPED_LOG_CACHE_SIZE
         )
 
@@ -46,7 +50,7 @@ class LogBootstrapper:
         Raises:
             Unreachable: Fewer than five followers can join.
         """
-        present = await self._node_surveyor.available_follower_locations(cached=True)
+        present = await self._follower_node_monitor.available_follower_locations(cached=True)
         silent: set[str] = set()
         while True:
             left = [site for site in present if site.follower not in silent]
@@ -55,11 +59,11 @@ class LogBootstrapper:
             if len(members) == limits.FOLLOWERS:
                 return Members(tuple(members))
             silent |= set(chosen) - {one.follower for one in members}
-            if self._node_surveyor.draining_node_ids:
+            if self._follower_node_monitor.draining_node_ids:
                 await (
-                    self._node_surveyor.check_nodes_and_start_followers()
+                    self._follower_node_monitor.check_nodes_and_start_followers()
                 )  # it starts the followers that replace the draining ones
-            present = await self._node_surveyor.available_follower_locations()
+            present = await self._follower_node_monitor.available_follower_locations()
             usable = sum(site.follower not in silent for site in present)
             if usable < limits.FOLLOWERS:
                 raise Unreachable(
@@ -71,15 +75,17 @@ class LogBootstrapper:
 
     async def _send_join_requests(self, entry: DatabaseEntry, chosen: Sequence[str]) -> list[Member]:
         former = (
-            {one.follower: one.incarnation for one in entry.last_recovery.former}
-            if entry.last_recovery
+            {one.follower: one.incarnation for one in entry.last_cold_storage_recovery.former}
+            if entry.last_cold_storage_recovery
             else {}
         )
-        joins = {one: m.Join(entry.database_id, former.get(one, "")) for one in chosen}
+        joins = {one: m.CreateLogRequest(entry.database_id, former.get(one, "")) for one in chosen}
         asked = (self._follower_client.call_on_shared_connection(*one) for one in joins.items())
         answers = await asyncio.gather(*asked, return_exceptions=True)
         joined = zip(chosen, answers, strict=True)
-        return [Member(one, answer.incarnation) for one, answer in joined if isinstance(answer, m.Joined)]
+        return [
+            Member(one, answer.incarnation) for one, answer in joined if isinstance(answer, m.CreateLogReply)
+        ]
 
     async def choose_replacement_follower(
         self, database_id: str, near: str, beside: Sequence[str], without: Sequence[str]
@@ -91,24 +97,25 @@ class LogBootstrapper:
         """
         excluded = {*beside, *without}
         if all(
-            site.follower in excluded for site in await self._node_surveyor.available_follower_locations()
+            site.follower in excluded
+            for site in await self._follower_node_monitor.available_follower_locations()
         ):
-            await self._node_surveyor.start_follower_on_unused_node()
+            await self._follower_node_monitor.start_follower_on_unused_node()
         stay = [
             site
-            for site in await self._node_surveyor.followers_on_live_nodes(cached=True)
+            for site in await self._follower_node_monitor.followers_on_live_nodes(cached=True)
             if site.follower in beside
         ]
         left = [
             site
-            for site in await self._node_surveyor.available_follower_locations(cached=True)
+            for site in await self._follower_node_monitor.available_follower_locations(cached=True)
             if site.follower not in excluded
         ]
         chosen = choose_followers(database_id, left, near, self._region_coordinates, 1, stay)
         if not chosen:
             return ""
         # The primary would pass over a follower that is still starting, and raylite would then take yet another node.
-        is_new = self._node_surveyor.is_recently_added_follower
+        is_new = self._follower_node_monitor.is_recently_added_follower
         while is_new(chosen[0]) and not await self._follower_client.find_responsive_followers(chosen):  # noqa: ASYNC110
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         return chosen[0]
@@ -126,8 +133,8 @@ class LogBootstrapper:
         everyone, base = entry.members.current, log_start_after_fork_or_recovery(entry, entry.members)
         left = {
             asyncio.create_task(
-                self._bootstrap_member(
-                    one, m.Bootstrap(entry.database_id, one.incarnation, entry.members, base)
+                self._create_log_on_follower(
+                    one, m.BootstrapLogRequest(entry.database_id, one.incarnation, entry.members, base)
                 )
             )
             for one in everyone
@@ -153,14 +160,14 @@ class LogBootstrapper:
         if self._bootstrapped_members_by_database.get(entry.database_id, None) != entry.members:
             await self.bootstrap(entry)
 
-    async def _bootstrap_member(self, member: Member, message: m.Bootstrap) -> Member | None:
+    async def _create_log_on_follower(self, member: Member, message: m.BootstrapLogRequest) -> Member | None:
         with contextlib.suppress(Error):
             if isinstance(
                 await self._follower_client.call_on_shared_connection(member.follower, message),
-                m.Bootstrapped,
+                m.BootstrapLogReply,
             ):
                 return member
-        self._bootstrapped_members_by_database.put(message.database, None)
+        self._bootstrapped_members_by_database.put(message.database_id, None)
         return None
 
 
@@ -169,8 +176,8 @@ def log_start_after_fork_or_recovery(entry: DatabaseEntry, members: Members) -> 
 
     Cold storage has the earlier entries.
     """
-    if entry.last_recovery is not None:
-        return log_start_after_recovery(entry.last_recovery, members)
+    if entry.last_cold_storage_recovery is not None:
+        return log_start_after_recovery(entry.last_cold_storage_recovery, members)
     if entry.fork_origin is None:
         return None
     position = fork_start_position(entry.database_id, Bookmark.parse(entry.fork_origin.bookmark))

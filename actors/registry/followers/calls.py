@@ -26,46 +26,56 @@ class FollowerClient:
 
     def __init__(self, ask: SendRequest, dial: ConnectToActor, catalogue_id: str) -> None:
         self._send_request, self._connect_to_follower, self._catalogue_database_id = ask, dial, catalogue_id
-        self._shared_connections: dict[str, asyncio.Task[Connection]] = {}
+        self._shared_connection_by_follower: dict[str, asyncio.Task[Connection]] = {}
 
-    async def call_on_shared_connection(self, follower: str, message: m.Join | m.Bootstrap) -> object:
+    async def call_on_shared_connection(
+        self, follower: str, message: m.CreateLogRequest | m.BootstrapLogRequest
+    ) -> object:
         """Send a request over a connection that many databases share. Return the response, or raise an `Error`.
 
-        `Join` and `Bootstrap` are idempotent, so they are retried on a new connection after a failure or timeout.
+        `CreateLogRequest` and `BootstrapLogRequest` are idempotent, so they are retried on a new connection after a
+        failure or timeout.
         """
-        shared_dial = self._shared_connections.get(follower)
+        shared_dial = self._shared_connection_by_follower.get(follower)
         if shared_dial is not None:
             try:
                 return await (await asyncio.shield(shared_dial)).call(message, limits.CONNECT_TIMEOUT_SECONDS)
             except Error:
-                if self._shared_connections.get(follower) is shared_dial:
-                    _cancel_dial_or_close_connection(self._shared_connections.pop(follower))
-        if follower not in self._shared_connections:
-            self._shared_connections[follower] = asyncio.create_task(self._connect_to_follower(follower))
-        return await (await asyncio.shield(self._shared_connections[follower])).call(
+                if self._shared_connection_by_follower.get(follower) is shared_dial:
+                    _cancel_dial_or_close_connection(self._shared_connection_by_follower.pop(follower))
+        if follower not in self._shared_connection_by_follower:
+            self._shared_connection_by_follower[follower] = asyncio.create_task(
+                self._connect_to_follower(follower)
+            )
+        return await (await asyncio.shield(self._shared_connection_by_follower[follower])).call(
             message, limits.ACTOR_CALL_TIMEOUT_SECONDS
         )
 
     def close(self) -> None:
         """Close the shared connections."""
-        for dial in self._shared_connections.values():
+        for dial in self._shared_connection_by_follower.values():
             _cancel_dial_or_close_connection(dial)
 
     async def send_request(
-        self, follower: str, message: m.InspectLog | m.Drop | m.CheckLogs | m.ReadChunks
+        self,
+        follower: str,
+        message: m.LogStatusRequest
+        | m.DeleteDatabaseLogRequest
+        | m.FindMissingLogsRequest
+        | m.ReadChunksRequest,
     ) -> object:
         """Send a request to the named follower and return its response. Raises an `Error` if the call fails."""
         return await self._send_request(follower, message)
 
     async def fetch_log_status(self, database_id: str, member: Member) -> object:
         """Return the state of a database's log on one follower. Raises an `Error` if the call fails."""
-        return await self.send_request(member.follower, m.InspectLog(database_id))
+        return await self.send_request(member.follower, m.LogStatusRequest(database_id))
 
     async def find_responsive_followers(self, followers: Sequence[str]) -> list[str]:
         """Probe the followers, and return the names of those that respond."""
         probes = (
             asyncio.wait_for(
-                self.send_request(one, m.InspectLog(self._catalogue_database_id)),
+                self.send_request(one, m.LogStatusRequest(self._catalogue_database_id)),
                 FOLLOWER_PROBE_TIMEOUT_SECONDS,
             )
             for one in followers

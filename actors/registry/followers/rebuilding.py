@@ -22,14 +22,16 @@ from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.policies import limits
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Corrupt, Error, NotAllowed
 from raylite.policies.quorum import Member, Members, is_quorum
 from raylite.policies.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
-from raylite.policies.system import REGISTRY_DATABASE, Settings
+from raylite.policies.system import REGISTRY_DATABASE_NAME, Settings
 
-CallFollower = Callable[[str, m.InspectLog | m.CheckLogs | m.ReadChunks], Awaitable[object]]
+FollowerRequestSender = Callable[
+    [str, m.LogStatusRequest | m.FindMissingLogsRequest | m.ReadChunksRequest], Awaitable[object]
+]
 """Sends a request to the named follower and returns the response, or raises an `Error`."""
 
 
@@ -40,7 +42,7 @@ class SurvivingFollowerLogs(msgspec.Struct, frozen=True):
     """
 
     members: Members
-    logs_by_follower: dict[str, m.LogStatus]
+    logs_by_follower: dict[str, m.LogStatusReply]
     follower_with_longest_log: str
 
 
@@ -68,14 +70,14 @@ class DatabaseRebuilder:
         settings: Settings,
         registry_id: str,
         rebuilt: RecoveryPoint | None,
-        ask: CallFollower,
+        ask: FollowerRequestSender,
     ) -> None:
         self._catalogue, self._settings, self._call_follower = catalogue, settings, ask
         self._catalogue_database_id, self._catalogue_recovery_point = registry_id, rebuilt
         self.last_error_message = ""
-        self._recovery_points: dict[str, RecoveryPoint] = {}
+        self._recovery_point_by_database: dict[str, RecoveryPoint] = {}
 
-    async def run(self) -> None:
+    async def record_recovery_points(self) -> None:
         """After the whole system was rebuilt from cold storage, record each database's last recovered log entry.
 
         Do nothing if there was no rebuild, or if it is recorded already. Retry while cold storage fails.
@@ -104,9 +106,11 @@ class DatabaseRebuilder:
 
         async def read_point(entry: DatabaseEntry) -> None:
             async with slots:
-                if self._recovery_points.get(entry.database_id, _PLACEHOLDER_RECOVERY_POINT).problem:
+                if self._recovery_point_by_database.get(
+                    entry.database_id, _PLACEHOLDER_RECOVERY_POINT
+                ).problem:
                     try:
-                        self._recovery_points[entry.database_id] = await asyncio.to_thread(
+                        self._recovery_point_by_database[entry.database_id] = await asyncio.to_thread(
                             self._read_recovery_point_tolerating_corruption, entry
                         )
                     except Error as error:
@@ -118,7 +122,7 @@ class DatabaseRebuilder:
         for failed in await asyncio.gather(*map(read_point, entries), return_exceptions=True):
             if failed is not None:
                 raise failed
-        await self._catalogue.record_system_rebuild(system_id, self._recovery_points)
+        await self._catalogue.record_system_rebuild(system_id, self._recovery_point_by_database)
 
     async def choose_recovery_point(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
@@ -161,13 +165,17 @@ class DatabaseRebuilder:
         """
         recorded = entry.members.all_members if entry.members else ()
         asked = sorted({*present, *(one.follower for one in recorded)}.difference(gone))
-        requests = (self._call_follower(one, m.InspectLog(entry.database_id)) for one in asked)
+        requests = (self._call_follower(one, m.LogStatusRequest(entry.database_id)) for one in asked)
         answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
-        logs = {one: answer for one, answer in answers.items() if isinstance(answer, m.LogStatus)}
-        longest = max(logs, key=lambda one: (logs[one].tail.epoch, logs[one].tail.sequence), default="")
+        logs = {one: answer for one, answer in answers.items() if isinstance(answer, m.LogStatusReply)}
+        longest = max(
+            logs,
+            key=lambda one: (logs[one].last_entry_position.epoch, logs[one].last_entry_position.sequence),
+            default="",
+        )
         members = logs[longest].members if longest else entry.members
         if (
-            members is None and entry.last_recovery and entry.last_recovery.problem
+            members is None and entry.last_cold_storage_recovery and entry.last_cold_storage_recovery.problem
         ):  # cold storage may be repaired by now
             return SurvivingFollowerLogs(Members(()), logs, longest)
         if members is None:
@@ -190,11 +198,13 @@ class DatabaseRebuilder:
         recorded = entry.members.all_members if entry.members else ()
         asked = [one for one in dict.fromkeys((*recorded, *members.all_members)) if one.follower not in gone]
         requests = (
-            self._call_follower(one.follower, m.CheckLogs("", ((entry.database_id, one.incarnation),)))
+            self._call_follower(
+                one.follower, m.FindMissingLogsRequest("", ((entry.database_id, one.incarnation),))
+            )
             for one in asked
         )
         answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
-        holding = [one for one in members.all_members if answers.get(one) == m.MissingLogs("", ())]
+        holding = [one for one in members.all_members if answers.get(one) == m.FindMissingLogsReply("", ())]
         silent = dict.fromkeys(one.follower for one in asked if isinstance(answers[one], BaseException))
         if is_quorum(members, holding):
             raise NotAllowed(
@@ -209,12 +219,12 @@ class DatabaseRebuilder:
                 f"If they are permanently lost, run `raylite recover {entry.name} --gone {names}`.",
             )
 
-    async def _discard_stale_staged_segments(self, database_id: str, log: m.LogStatus) -> None:
+    async def _discard_stale_staged_segments(self, database_id: str, log: m.LogStatusReply) -> None:
         """Discard the entries that a failed recovery copied to cold storage, if the follower's `log` is newer."""
 
         def drop() -> None:
             rescue = RecoveryStagingStore(self._open_archive(database_id).store, database_id)
-            if rescue.last_staged_entry < (log.tail.epoch, log.tail.sequence):
+            if rescue.last_staged_entry < (log.last_entry_position.epoch, log.last_entry_position.sequence):
                 rescue.discard_staged_segments()
 
         await asyncio.to_thread(drop)
@@ -223,7 +233,7 @@ class DatabaseRebuilder:
         self, database_id: str, follower: str, incarnation: str
     ) -> None:
         archive = self._open_recovery_staging_archive(database_id)
-        held = await asyncio.to_thread(archive.inspect)
+        held = await asyncio.to_thread(archive.read_state)
         if held is None:
             await asyncio.to_thread(
                 archive.upload_empty_database_snapshot, SnapshotUpload(token_hex(8), boottime)
@@ -231,13 +241,14 @@ class DatabaseRebuilder:
         after, last_us = (
             (held.newest_restore_point.bookmark, held.last_timestamp_us)
             if held
-            else (initial_bookmark(database_id), 0)
+            else (empty_log_bookmark(database_id), 0)
         )
         while True:
             found = await self._call_follower(
-                follower, m.ReadChunks(database_id, incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ)
+                follower,
+                m.ReadChunksRequest(database_id, incarnation, after, limits.FOLLOWER_LOG_BYTES_PER_READ),
             )
-            if not isinstance(found, m.Chunks) or not found.chunks:
+            if not isinstance(found, m.ReadChunksReply) or not found.chunks:
                 return
             chunks = chunks_before_clock_regression(found.chunks, last_us)
             segment = await asyncio.to_thread(archive.upload_segment, after, chunks)
@@ -255,7 +266,7 @@ class DatabaseRebuilder:
         Raise `Corrupt` for a fork without an archive, because a fork's archive is written before its catalogue entry.
         """
         found = plan_recovery(self._open_recovery_staging_archive(entry.database_id))
-        if entry.fork_origin is not None and found.bookmark == str(initial_bookmark(entry.database_id)):
+        if entry.fork_origin is not None and found.bookmark == str(empty_log_bookmark(entry.database_id)):
             raise Corrupt(
                 "cold storage",
                 archive_folder(entry.database_id),
@@ -271,17 +282,19 @@ class DatabaseRebuilder:
         Raises:
             Corrupt: The database cannot be rebuilt.
         """
-        if entry.last_recovery is None:
+        if entry.last_cold_storage_recovery is None:
             return
-        if entry.last_recovery.problem:
+        if entry.last_cold_storage_recovery.problem:
             raise Corrupt(
                 "cold storage",
                 f"database {entry.name!r}",
                 "the database could not be rebuilt: "
-                f"{strip_corruption_message_prefix(entry.last_recovery.problem).removesuffix('.')}",
+                f"{strip_corruption_message_prefix(entry.last_cold_storage_recovery.problem).removesuffix('.')}",
                 f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
-        await asyncio.to_thread(self._commit_recovery_to_archive, entry.database_id, entry.last_recovery)
+        await asyncio.to_thread(
+            self._commit_recovery_to_archive, entry.database_id, entry.last_cold_storage_recovery
+        )
 
     def _commit_recovery_to_archive(self, database_id: str, rebuilt: RecoveryPoint) -> None:
         archive = self._open_archive(database_id)
@@ -301,11 +314,11 @@ class DatabaseRebuilder:
         ids = [self._catalogue_database_id, *(one.database_id for one in entries)]
         known = (*ids, *deleted)
         own = self._catalogue_recovery_point and RebuiltDatabase(
-            REGISTRY_DATABASE, self._catalogue_database_id, self._catalogue_recovery_point
+            REGISTRY_DATABASE_NAME, self._catalogue_database_id, self._catalogue_recovery_point
         )
         found = [
-            RebuiltDatabase(one.name, one.database_id, one.last_recovery)
+            RebuiltDatabase(one.name, one.database_id, one.last_cold_storage_recovery)
             for one in entries
-            if one.last_recovery
+            if one.last_cold_storage_recovery
         ]
         return RecoveryReport((own, *found) if own else tuple(found), known)

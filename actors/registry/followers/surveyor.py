@@ -33,7 +33,7 @@ class _DiskScanRetry(msgspec.Struct, frozen=True):
     backoff_seconds: float
 
 
-class NodeSurveyor:
+class FollowerNodeMonitor:
     """Keeps the follower actors on live nodes running, and starts followers on more nodes when needed.
 
     A node's disk is scanned once when the node joins, because it may hold a follower's journal.
@@ -42,7 +42,7 @@ class NodeSurveyor:
 
     Attributes:
         follower_locations: The current or last location of each follower.
-        drained_followers: The followers that a drain has stopped, or is about to stop.
+        followers_stopped_by_drain: The followers that a drain has stopped, or is about to stop.
     """
 
     def __init__(
@@ -53,10 +53,10 @@ class NodeSurveyor:
         clock: GetMonotonicSeconds = boottime,
     ) -> None:
         self.follower_locations = tuple(sites)
-        self.drained_followers: set[str] = set()
+        self.followers_stopped_by_drain: set[str] = set()
         self._disk_problems: tuple[str, ...] = ()
         self._node_check_errors: tuple[str, ...] = ()
-        self._cluster, self._simulated_regions, self._clock = cluster, tuple(virtual), clock
+        self._cluster, self._simulated_regions, self._get_monotonic_seconds = cluster, tuple(virtual), clock
         self._nodes_with_scanned_disks = {site.node for site in sites}
         self._follower_added_at: dict[str, float] = {}
         self._disk_scan_retries: dict[str, _DiskScanRetry] = {}
@@ -76,7 +76,7 @@ class NodeSurveyor:
             self._node_check_errors = ()
 
     @property
-    def problems(self) -> tuple[str, ...]:
+    def problem_messages(self) -> tuple[str, ...]:
         """Messages for the status: why the last node check failed, or else which disks the last scan found unusable."""
         return self._node_check_errors or self._disk_problems
 
@@ -119,7 +119,7 @@ class NodeSurveyor:
         return tuple(
             msgspec.structs.replace(site, suitability=self._live_nodes_by_id[site.node].suitability)
             for site in self.follower_locations
-            if site.node in self._live_nodes_by_id and site.follower not in self.drained_followers
+            if site.node in self._live_nodes_by_id and site.follower not in self.followers_stopped_by_drain
         )
 
     async def available_follower_locations(self, *, cached: bool = False) -> tuple[FollowerLocation, ...]:
@@ -162,7 +162,7 @@ class NodeSurveyor:
     def is_recently_added_follower(self, follower: str) -> bool:
         """Return whether this follower was found or added so recently that its actor may still be starting."""
         return (
-            self._clock() - self._follower_added_at.get(follower, -math.inf)
+            self._get_monotonic_seconds() - self._follower_added_at.get(follower, -math.inf)
             < limits.ACTOR_START_TIMEOUT_SECONDS
         )
 
@@ -176,7 +176,7 @@ class NodeSurveyor:
 
     async def _refresh_nodes(self, *, cached: bool) -> None:
         if not (cached and self._live_nodes_by_id):
-            self._live_nodes_by_id = {node.id: node for node in await self._cluster.nodes()}
+            self._live_nodes_by_id = {node.id: node for node in await self._cluster.live_nodes()}
             self._update_nodes_eligible_for_actors()
 
     def _update_nodes_eligible_for_actors(self) -> None:
@@ -196,7 +196,7 @@ class NodeSurveyor:
             await self._cluster.start_followers(available)
             if self._simulated_regions:
                 return
-            now, few = self._clock(), len(available) < limits.FOLLOWERS
+            now, few = self._get_monotonic_seconds(), len(available) < limits.FOLLOWERS
             self._too_few_followers_since = (self._too_few_followers_since or now) if few else None
             is_overdue = (
                 self._too_few_followers_since is not None
@@ -232,14 +232,14 @@ class NodeSurveyor:
             # A dead node may return with its journal, but a draining one will not.
             spare |= len(await self.available_follower_locations(cached=True)) < limits.FOLLOWERS
         new = self._nodes_due_for_disk_scan(
-            math.inf if spare or growth.wants_all_useful_nodes else self._clock()
+            math.inf if spare or growth.wants_all_useful_nodes else self._get_monotonic_seconds()
         )
         skipped = tuple(node for node in self._disk_scan_retries if node not in new)
         found = await self._cluster.scan_disks_and_start_followers(
             self.follower_locations, spare=spare, scope=JournalScanScope(growth, tuple(new), skipped)
         )
         self._follower_added_at |= {
-            site.follower: self._clock()
+            site.follower: self._get_monotonic_seconds()
             for site in found.follower_locations
             if site not in self.follower_locations
         }
@@ -263,11 +263,11 @@ class NodeSurveyor:
         }
         for node in found.unresponsive_nodes:
             # Attempts on a node that raylite may not need become rare, so that the autoscaler can remove the node.
-            is_needed = node in before or (node in live and live[node].storage_label)
+            is_needed = node in before or (node in live and live[node].storage_opt_in_label)
             last = self._disk_scan_retries.get(node)
             seconds = (
                 limits.EXTRA_FOLLOWER_START_DELAY_SECONDS
                 if is_needed or last is None
                 else 2 * last.backoff_seconds
             )
-            self._disk_scan_retries[node] = _DiskScanRetry(self._clock() + seconds, seconds)
+            self._disk_scan_retries[node] = _DiskScanRetry(self._get_monotonic_seconds() + seconds, seconds)

@@ -13,14 +13,14 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_always_on_replicas
-from raylite.actors.service.service import ActorService, SpawnTask
+from raylite.actors.service.service import ActorService, SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.errors import Error
-from raylite.policies.hosting import HostReport
+from raylite.policies.hosting import HostActorLoadReport
 from raylite.policies.placement.hosts import guest_count_to_evict
 from raylite.policies.quorum import Members
-from raylite.policies.system import database_of_actor, primary_name
+from raylite.policies.system import database_of_actor, primary_actor_name
 
 MIN_IDLE_SECONDS_BEFORE_EVICTION: Final = 0.25
 """Minimum idle time before a host evicts a primary or replica. The client that woke it may still be connecting."""
@@ -51,10 +51,10 @@ class Hibernator:
         reconciler: DatabaseActorReconciler,
         cluster: Cluster,
         seconds: float,
-        spawn: SpawnTask,
+        spawn: SpawnTaskCallback,
         on_hibernated: Callable[[Members], None],
     ) -> None:
-        self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
+        self._database_entry_store, self._actor_reconciler, self._cluster = databases, reconciler, cluster
         self.hibernate_after_seconds, self._spawn_task, self._on_hibernated = seconds, spawn, on_hibernated
         self._closing_actors_by_host: dict[str, set[str]] = {}
         self._actor_close_semaphore_by_host: dict[str, asyncio.Semaphore] = {}
@@ -81,34 +81,38 @@ class Hibernator:
             Unreachable: Ray's head node does not respond, so no actor could be started to wake the database.
                 `is_evicted` skips this check, because an evicted database wakes in a host actor.
         """
-        if not self._reconciler.has_host_applied_full_assignments(entry):
+        if not self._actor_reconciler.has_host_applied_full_assignments(entry):
             return False
-        instance = self._reconciler.find_tracked_primary_actor(entry.name)
-        replicas = (self._fetch_idle_seconds(one.actor, one.host) for one in entry.route.replicas)
+        instance = self._actor_reconciler.find_tracked_primary_actor(entry.name)
+        replicas = (self._fetch_idle_seconds(one.actor, one.host_actor) for one in entry.route.replicas)
         primary = (
-            () if entry.primary_host_actor else (self._fetch_idle_seconds(primary_name(entry.name), ""),)
+            ()
+            if entry.primary_host_actor
+            else (self._fetch_idle_seconds(primary_actor_name(entry.name), ""),)
         )  # `quiesce_primary` checks too
         if min(await asyncio.gather(*primary, *replicas), default=math.inf) < idle_seconds:
             return False
         if not is_evicted:
-            await self._cluster.nodes()  # only the head can answer this
+            await self._cluster.live_nodes()  # only the head can answer this
         members = await quiesce_primary(self._cluster, entry, idle_seconds, compacts=compacts)
         if members is None:
             return False
         until = (
             boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
         )  # later, the primary restarts and accepts writes
-        async with self._databases.lock_and_get_current_entry(entry) as now:
-            is_same_primary = self._reconciler.find_tracked_primary_actor(entry.name) is instance
+        async with self._database_entry_store.lock_and_get_current_entry(entry) as now:
+            is_same_primary = self._actor_reconciler.find_tracked_primary_actor(entry.name) is instance
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:
                 return False
             try:
-                await self._databases.commit_entry(now.with_state(DatabaseState.HIBERNATED), members)
+                await self._database_entry_store.commit_entry(
+                    now.with_state(DatabaseState.HIBERNATED), members
+                )
             except BaseException:
-                self._reconciler.restart_database_actors(entry.name)
+                self._actor_reconciler.restart_database_actors(entry.name)
                 raise
             self._on_hibernated(members)
-            await self._reconciler.reconcile(entry.name)
+            await self._actor_reconciler.reconcile(entry.name)
         return True
 
     def actors_that_failed_to_close(self, host: str) -> tuple[str, ...]:
@@ -119,23 +123,25 @@ class Hibernator:
         }
         return tuple(self._actor_close_retry_times_by_host[host])
 
-    def on_host_report(self, host: str, report: HostReport) -> None:
+    def on_host_report(self, host: str, report: HostActorLoadReport) -> None:
         """Close the primaries and replicas that a host actor reports as idle for long enough to hibernate.
 
         If the host actor is nearly full, also close those that have been idle longest.
         """
         awake, closing, kept = (
-            self._databases.awake_databases,
+            self._database_entry_store.awake_databases,
             self._closing_actors_by_host.setdefault(host, set()),
             {*self.actors_that_failed_to_close(host)},
         )
-        leaving = sum(awake.host_of(actor) == host for actor in closing)
-        excess = guest_count_to_evict(awake.used_and_reserved_slot_count(host) - leaving, report.capacity)
-        for actor, idle_seconds in report.idle_actors:
-            entry = self._databases.find_active_database(database_of_actor(actor))
+        leaving = sum(awake.host_actor_running(actor) == host for actor in closing)
+        excess = guest_count_to_evict(
+            awake.used_and_reserved_slot_count(host) - leaving, report.max_hosted_actors
+        )
+        for actor, idle_seconds in report.longest_idle_actors_and_seconds:
+            entry = self._database_entry_store.find_active_database(database_of_actor(actor))
             if entry is None or entry.hosts_by_actor.get(actor) != host or actor in closing or actor in kept:
                 continue
-            is_primary = actor == primary_name(entry.name)
+            is_primary = actor == primary_actor_name(entry.name)
             # A replica waits longer, because it usually closes with its database.
             due_seconds = max(self.hibernate_after_seconds, limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS) * (
                 1 if is_primary else 2
@@ -158,7 +164,7 @@ class Hibernator:
             host, asyncio.Semaphore(_MAX_CONCURRENT_ACTOR_CLOSES_PER_HOST)
         ):
             with contextlib.suppress(Error):
-                if actor != primary_name(entry.name) and not has_always_on_replicas(entry):
+                if actor != primary_actor_name(entry.name) and not has_always_on_replicas(entry):
                     is_closed = await self._close_replica(entry, actor)
                 elif is_evicted:
                     is_closed = await self.hibernate(
@@ -174,11 +180,11 @@ class Hibernator:
             )
 
     async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
-        async with self._databases.lock_and_get_current_entry(entry) as now:
+        async with self._database_entry_store.lock_and_get_current_entry(entry) as now:
             if actor in now.hosts_by_actor:
                 others = {name: host for name, host in now.hosts_by_actor.items() if name != actor}
-                await self._databases.commit_entry(now.with_host_actor_assignments(others))
-                await self._reconciler.reconcile(entry.name)
+                await self._database_entry_store.commit_entry(now.with_host_actor_assignments(others))
+                await self._actor_reconciler.reconcile(entry.name)
         return True
 
     async def _fetch_idle_seconds(self, actor: str, host: str) -> float:
@@ -200,6 +206,6 @@ async def quiesce_primary(
     """
     seconds = limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
     primary = cluster.actor_proxy(
-        Primary, primary_name(entry.name), host=entry.primary_host_actor, seconds=seconds
+        Primary, primary_actor_name(entry.name), host=entry.primary_host_actor, seconds=seconds
     )
     return await primary.quiesce(entry.database_id, idle_seconds, compacts)

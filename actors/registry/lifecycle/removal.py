@@ -26,7 +26,7 @@ from raylite.policies.limits import (
 )
 from raylite.policies.system import Settings
 
-SendDropRequest = Callable[[str, m.Drop], Awaitable[object]]
+SendDropRequest = Callable[[str, m.DeleteDatabaseLogRequest], Awaitable[object]]
 
 
 class FollowerDataRemover:
@@ -48,7 +48,7 @@ class FollowerDataRemover:
         self._catalogue, self._send_drop_request, self._has_cold_storage = catalogue, ask, cold
         self._followers_that_confirmed_drop: dict[tuple[str, bool], set[str]] = {}
 
-    async def run(self, present: Collection[str], now_us: int) -> None:
+    async def drop_deleted_database_logs(self, present: Collection[str], now_us: int) -> None:
         """Ask the followers on live nodes (`present`) to drop the data of deleted databases, if any is left.
 
         `now_us` is the Unix time in microseconds. Raises an `Error` if a catalogue query fails.
@@ -82,14 +82,18 @@ class FollowerDataRemover:
             (deleted.database_id, seconds >= DROP_LOG_REQUEST_RESEND_SECONDS), set()
         )
         asked = sorted(responsive - done)
-        request = m.Drop(deleted.database_id)
+        request = m.DeleteDatabaseLogRequest(deleted.database_id)
         answers = await asyncio.gather(
             *(self._send_drop_request(one, request) for one in asked), return_exceptions=True
         )
         responsive -= {
             one for one, answer in zip(asked, answers, strict=True) if isinstance(answer, BaseException)
         }
-        done |= {one for one, answer in zip(asked, answers, strict=True) if isinstance(answer, m.Dropped)}
+        done |= {
+            one
+            for one, answer in zip(asked, answers, strict=True)
+            if isinstance(answer, m.DeleteDatabaseLogReply)
+        }
         members = deleted.members.all_members if deleted.members and seconds < FOLLOWER_GONE_SECONDS else ()
         return done >= {one.follower for one in members}.union(present)
 
@@ -198,7 +202,7 @@ class ColdStorageRemover:
         def make() -> Fork:
             archive = Archive(self._open_cold_store(), former.tombstone.database_id)
             seconds = (self._get_unix_time_us() - former.tombstone.deleted_us) / 1e6
-            held = archive.inspect() if seconds < self._settings.retention_seconds else None
+            held = archive.read_state() if seconds < self._settings.retention_seconds else None
             if held is None:
                 raise NotAllowed(
                     f"undeleting database {former.name!r}, which has no data in cold storage,",

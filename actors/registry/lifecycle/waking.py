@@ -7,7 +7,7 @@ from typing import Final
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_always_on_replicas
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Overloaded, Unreachable
@@ -33,9 +33,9 @@ class DatabaseWaker:
     """Wakes hibernating databases. Concurrent callers share one wake, which continues even if they give up."""
 
     def __init__(
-        self, databases: DatabaseEntryStore, reconciler: DatabaseActorReconciler, spawn: SpawnTask
+        self, databases: DatabaseEntryStore, reconciler: DatabaseActorReconciler, spawn: SpawnTaskCallback
     ) -> None:
-        self._databases, self._reconciler, self._spawn_task = databases, reconciler, spawn
+        self._database_entry_store, self._actor_reconciler, self._spawn_task = databases, reconciler, spawn
         self._pending_wakes_by_name: dict[str, WakeResultFuture] = {}
         self._wake_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
 
@@ -47,8 +47,8 @@ class DatabaseWaker:
         """
         if name not in self._pending_wakes_by_name:
             entry, instance = (
-                self._databases.find_active_database(name),
-                self._reconciler.find_tracked_primary_actor(name),
+                self._database_entry_store.find_active_database(name),
+                self._actor_reconciler.find_tracked_primary_actor(name),
             )
             if entry and instance and instance.is_started:
                 return entry
@@ -67,7 +67,7 @@ class DatabaseWaker:
                     raise outcome
                 awaited = "other databases"
                 while (  # noqa: ASYNC110
-                    instance := self._reconciler.find_tracked_primary_actor(name)
+                    instance := self._actor_reconciler.find_tracked_primary_actor(name)
                 ) and not instance.is_started:
                     await asyncio.sleep(_PRIMARY_START_POLL_SECONDS)
         except TimeoutError:
@@ -88,17 +88,17 @@ class DatabaseWaker:
             self._pending_wakes_by_name.pop(name).set_result(outcome)
 
     async def _start_primary(self, name: str, *, briefly: bool) -> DatabaseEntry:
-        async with self._databases.lock_database_name(name):
-            if (entry := self._databases.find_active_database(name)) is None:
+        async with self._database_entry_store.lock_database_name(name):
+            if (entry := self._database_entry_store.find_active_database(name)) is None:
                 async with self._wake_semaphore:
-                    entry = await self._databases.get(name)
+                    entry = await self._database_entry_store.get(name)
                 async with (
-                    self._reconciler.prepare_database_wake(entry, briefly=briefly) as active,
+                    self._actor_reconciler.prepare_database_wake(entry, briefly=briefly) as active,
                     self._wake_semaphore,
                 ):
-                    entry = await self._databases.commit_entry(active)
+                    entry = await self._database_entry_store.commit_entry(active)
                 if not entry.primary_host_actor or has_always_on_replicas(entry):
-                    self._reconciler.schedule_reconcile(name)  # for the replicas
+                    self._actor_reconciler.schedule_reconcile(name)  # for the replicas
             # If the database was active already, the caller should learn why the primary does not start.
-            await self._reconciler.reconcile(name, replicas=False)
+            await self._actor_reconciler.reconcile(name, replicas=False)
             return entry

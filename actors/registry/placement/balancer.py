@@ -11,17 +11,17 @@ from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.moves import DatabaseMover
-from raylite.actors.service.service import ActorService, SpawnTask
+from raylite.actors.service.service import ActorService, SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import Config
 from raylite.policies.errors import Error
-from raylite.policies.hosting import HostReport, PlacementMode
+from raylite.policies.hosting import HostActorLoadReport, PlacementMode
 from raylite.policies.placement import promotion
-from raylite.policies.placement.hosts import effective_placement_mode, max_dedicated_databases
+from raylite.policies.placement.hosts import effective_placement_mode, max_databases_with_own_actors
 
 _MOVE_RETRY_SECONDS: Final = 15.0
 """Time before a failed move of a database is tried again. Each attempt pauses the database's queries."""
@@ -44,11 +44,11 @@ class PlacementBalancer:
         databases: DatabaseEntryStore,
         moves: DatabaseMover,
         cluster: Cluster,
-        surveyor: NodeSurveyor,
+        surveyor: FollowerNodeMonitor,
         config: Config,
-        spawn: SpawnTask,
+        spawn: SpawnTaskCallback,
     ) -> None:
-        self._databases, self._database_mover, self._cluster, self._node_surveyor = (
+        self._database_entry_store, self._database_mover, self._cluster, self._follower_node_monitor = (
             databases,
             moves,
             cluster,
@@ -59,24 +59,24 @@ class PlacementBalancer:
         self._pending_placement_checks: dict[str, None] = {}
         self._move_retry_at_by_database: dict[str, float] = {}
         self._move_cooldown_end_by_database: dict[str, float] = {}
-        self._rebalance_requested = asyncio.Event()
+        self._rebalance_requested_event = asyncio.Event()
 
     def schedule_placement_check(self, name: str) -> None:
         """Schedule a check that moves a database if it does not run as its `PlacementMode` requires."""
         self._pending_placement_checks[name] = None
-        self._rebalance_requested.set()
+        self._rebalance_requested_event.set()
 
-    def on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
+    def on_host_report(self, host: HostSupervisor, report: HostActorLoadReport) -> None:
         """Record the query rates that a host actor reports.
 
         Start to replace the host actor if one of its primaries or replicas cannot be stopped.
         """
-        self._busy_database_tracker.record_query_rates(report.busy_actors, boottime())
-        if self._busy_database_tracker.candidates_for_dedicated_actors(boottime()):
-            self._rebalance_requested.set()
-        if report.stuck_actors and not host.has_unstoppable_actor:
+        self._busy_database_tracker.record_query_rates(report.busiest_actor_query_rates, boottime())
+        if self._busy_database_tracker.persistently_busy_databases(boottime()):
+            self._rebalance_requested_event.set()
+        if report.actors_stuck_stopping and not host.has_unstoppable_actor:
             host.has_unstoppable_actor = True
-            self._spawn_task(self._replace_stuck_host(host, report.stuck_actors))
+            self._spawn_task(self._replace_stuck_host(host, report.actors_stuck_stopping))
 
     async def run(self) -> None:
         """Move databases between shared host actors and actors of their own, until cancelled.
@@ -84,10 +84,10 @@ class PlacementBalancer:
         Each database's `PlacementMode` decides where it runs. In automatic mode, its query rate decides.
         """
         self._pending_placement_checks |= dict.fromkeys(
-            self._databases.awake_databases.entries_by_name
+            self._database_entry_store.awake_databases.entries_by_name
         )  # the system's placement may have changed
         while True:
-            self._rebalance_requested.clear()
+            self._rebalance_requested_event.clear()
             now = boottime()
             self._move_retry_at_by_database = {
                 name: at for name, at in self._move_retry_at_by_database.items() if at > now
@@ -99,14 +99,14 @@ class PlacementBalancer:
                 if name not in self._move_retry_at_by_database:
                     await self._move_to_match_placement_mode(name)
             with contextlib.suppress(Error):
-                await self._promote_busiest_to_dedicated()
+                await self._move_busiest_database_to_own_processes()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_MOVE_RETRY_SECONDS if self._pending_placement_checks else None):
-                    await self._rebalance_requested.wait()
+                    await self._rebalance_requested_event.wait()
 
     async def _replace_stuck_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
-        log.write_event(
-            log.Event("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped")
+        log.write_log_event(
+            log.LogEvent("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped")
         )
         with contextlib.suppress(Error):  # the next report starts another attempt
             await self._database_mover.evacuate_and_replace_host(host, stuck)
@@ -114,8 +114,8 @@ class PlacementBalancer:
 
     async def _move_to_match_placement_mode(self, name: str) -> None:
         del self._pending_placement_checks[name]
-        entry = self._databases.awake_databases.entries_by_name.get(name)
-        if entry is None or self._placement_mode(entry) is not (
+        entry = self._database_entry_store.awake_databases.entries_by_name.get(name)
+        if entry is None or self._effective_placement_mode(entry) is not (
             PlacementMode.DEDICATED if entry.primary_host_actor else PlacementMode.SHARED
         ):
             return
@@ -129,21 +129,21 @@ class PlacementBalancer:
             None  # the move may have failed, or the placement may have changed again
         )
 
-    async def _promote_busiest_to_dedicated(self) -> None:
-        awake = self._databases.awake_databases
-        for name, rate in self._busy_database_tracker.candidates_for_dedicated_actors(boottime()):
-            entry = self._databases.find_active_database(name)
+    async def _move_busiest_database_to_own_processes(self) -> None:
+        awake = self._database_entry_store.awake_databases
+        for name, rate in self._busy_database_tracker.persistently_busy_databases(boottime()):
+            entry = self._database_entry_store.find_active_database(name)
             if entry is None or not entry.primary_host_actor or not self._may_move_database(entry):
                 continue
-            slots = max_dedicated_databases(
-                self._config, len(await self._node_surveyor.nodes_eligible_for_actors(cached=True))
+            slots = max_databases_with_own_actors(
+                self._config, len(await self._follower_node_monitor.nodes_eligible_for_actors(cached=True))
             )
             if awake.used_and_reserved_slot_count("") >= slots:
                 displaced_name = promotion.database_to_move_to_shared_host(
-                    await self._measure_dedicated_query_rates(), rate
+                    await self._measure_query_rates_of_own_process_databases(), rate
                 )
                 is_still_busy = name in dict(
-                    self._busy_database_tracker.candidates_for_dedicated_actors(boottime())
+                    self._busy_database_tracker.persistently_busy_databases(boottime())
                 )
                 if not (
                     displaced_name
@@ -160,7 +160,7 @@ class PlacementBalancer:
     async def _move_database(
         self, name: str, move: Callable[[str], Awaitable[bool]], *, for_load: bool = False
     ) -> bool:
-        entry = self._databases.find_active_database(name)
+        entry = self._database_entry_store.find_active_database(name)
         if for_load and (entry is None or not self._may_move_database(entry)):
             return False
         with contextlib.suppress(Error):
@@ -172,21 +172,21 @@ class PlacementBalancer:
         self._move_retry_at_by_database[name] = boottime() + _MOVE_RETRY_SECONDS
         return False
 
-    def _placement_mode(self, entry: DatabaseEntry) -> PlacementMode:
-        return effective_placement_mode(entry.placement, self._config)
+    def _effective_placement_mode(self, entry: DatabaseEntry) -> PlacementMode:
+        return effective_placement_mode(entry.placement_mode, self._config)
 
     def _may_move_database(self, entry: DatabaseEntry) -> bool:
         is_cooling_down = (
             entry.name in self._move_cooldown_end_by_database or entry.name in self._move_retry_at_by_database
         )
-        return self._placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
+        return self._effective_placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
-    async def _measure_dedicated_query_rates(self) -> dict[str, float]:
+    async def _measure_query_rates_of_own_process_databases(self) -> dict[str, float]:
         """Return the queries per second of each database that has its own actors and may move into a host actor."""
-        awake = self._databases.awake_databases
+        awake = self._database_entry_store.awake_databases
         entries = [
             awake.entries_by_name[name]
-            for name in awake.dedicated_database_names
+            for name in awake.databases_with_own_processes
             if self._may_move_database(awake.entries_by_name[name])
         ]
         if not entries:

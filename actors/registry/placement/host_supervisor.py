@@ -14,15 +14,15 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.errors import Error
-from raylite.policies.hosting import HostAssignments, HostReport, PrimaryOrReplicaConfig
-from raylite.policies.placement.hosts import HostLoad
+from raylite.policies.hosting import HostActorAssignments, HostActorLoadReport, PrimaryOrReplicaConfig
+from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.policies.quorum import majority
 from raylite.policies.restarts import RestartCause
 
@@ -61,11 +61,11 @@ class HostSupervisorDependencies:
     cluster: Cluster
     databases: DatabaseEntryStore
     message_version_counter: MessageVersionCounter
-    node_surveyor: NodeSurveyor
+    follower_node_monitor: FollowerNodeMonitor
     follower_client: FollowerClient
     failure_detector: FailureDetector
-    spawn: SpawnTask
-    on_host_report: Callable[[HostSupervisor, HostReport], None]
+    spawn_task: SpawnTaskCallback
+    on_host_report: Callable[[HostSupervisor, HostActorLoadReport], None]
     get_actors_that_failed_to_close: Callable[[str], tuple[str, ...]]
     on_host_capacity_change: Callable[[], None]
 
@@ -96,16 +96,16 @@ class HostSupervisor:
         self._is_responding = self._are_actor_assignments_synced = False
         self._assignment_sync_request_id = 0
         self._assignment_sync_needed = asyncio.Event()
-        self._partitioned_since: float | None = None
+        self._cut_off_from_followers_since: float | None = None
         self._next_relocation_allowed_at = 0.0
         self._host_replacement_lock = asyncio.Lock()
         self._stop_event = asyncio.Event()
-        context.spawn(self._run())
+        context.spawn_task(self._run())
 
     @property
     def is_draining(self) -> bool:
         """Whether the host actor runs on a draining node."""
-        return self.node in self._dependencies.node_surveyor.draining_node_ids
+        return self.node in self._dependencies.follower_node_monitor.draining_node_ids
 
     @property
     def is_about_to_stop(self) -> bool:
@@ -127,7 +127,7 @@ class HostSupervisor:
             self._stop_event.set()
 
     @property
-    def actor_count_and_capacity(self) -> HostLoad:
+    def actor_count_and_capacity(self) -> HostActorOccupancy:
         """How many primaries and replicas the host actor has and can hold, for placement decisions.
 
         The capacity is given as 0 while the host actor is unavailable for new ones.
@@ -135,7 +135,7 @@ class HostSupervisor:
         is_available = (
             self._is_responding and self._are_actor_assignments_synced and not self.is_about_to_stop
         )
-        return HostLoad(
+        return HostActorOccupancy(
             self.name,
             self.node,
             self._awake_databases.used_and_reserved_slot_count(self.name),
@@ -152,18 +152,18 @@ class HostSupervisor:
         If the request fails, the host actor is later sent the complete list of its assignments.
         """
         change, done = (
-            HostAssignments(self._dependencies.message_version_counter.next_version(), start, stop),
+            HostActorAssignments(self._dependencies.message_version_counter.next_version(), start, stop),
             asyncio.Event(),
         )
 
         async def send() -> None:
             try:
-                await self._cluster.actor_proxy(Host, self.name).assign(change)
+                await self._cluster.actor_proxy(Host, self.name).apply_guest_assignments(change)
             except Error:
                 self._request_assignment_sync()
             done.set()
 
-        self._dependencies.spawn(send())
+        self._dependencies.spawn_task(send())
         try:
             async with asyncio.timeout(_ACTOR_ASSIGNMENT_TIMEOUT_SECONDS):
                 await done.wait()
@@ -188,7 +188,7 @@ class HostSupervisor:
                     self._awake_databases.actor_configs_for_host(self.name),
                 )
                 host = self._cluster.actor_proxy(Host, self.name)
-                await host.assign(HostAssignments(version, guests, (), True, request))
+                await host.apply_guest_assignments(HostActorAssignments(version, guests, (), True, request))
             except Error:
                 self._assignment_sync_needed.set()
                 await asyncio.sleep(_HOST_PROBE_INTERVAL_SECONDS)
@@ -230,8 +230,8 @@ class HostSupervisor:
 
     async def _replace_after_failure(self, cause: RestartCause) -> None:
         await self.replace_host(elsewhere=cause is RestartCause.NODE_LOST)
-        restarts.report_restart(self.name, cause)
-        self._dependencies.failure_detector.record_replacement(self.name)
+        restarts.report_actor_restart(self.name, cause)
+        self._dependencies.failure_detector.record_actor_replacement(self.name)
 
     async def _supervise(self) -> None:
         with contextlib.suppress(Error):  # `_wait_for_next_load_report` tries again
@@ -246,10 +246,10 @@ class HostSupervisor:
                     await self.refresh_host_node()
                 await self._relocate_if_partitioned(report)
 
-    def _handle_load_report(self, report: HostReport) -> None:
+    def _handle_load_report(self, report: HostActorLoadReport) -> None:
         self.max_hosted_actors, self.busiest_actor_query_rates, self._is_responding = (
-            report.capacity,
-            report.busy_actors,
+            report.max_hosted_actors,
+            report.busiest_actor_query_rates,
             True,
         )
         if report.full_list_request_id:
@@ -258,9 +258,9 @@ class HostSupervisor:
         self._dependencies.on_host_report(self, report)
         self._dependencies.on_host_capacity_change()
 
-    async def _wait_for_next_load_report(self) -> HostReport:
+    async def _wait_for_next_load_report(self) -> HostActorLoadReport:
         """Poll the host actor until it returns a load report. Replace the actor meanwhile if it has failed."""
-        arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
+        arrived: asyncio.Future[HostActorLoadReport] = asyncio.get_running_loop().create_future()
         polling = asyncio.create_task(self._poll_for_load_report(arrived))
         try:
             await asyncio.wait(
@@ -275,7 +275,7 @@ class HostSupervisor:
             polling.cancel()
         return arrived.result()
 
-    async def _poll_for_load_report(self, arrived: asyncio.Future[HostReport]) -> None:
+    async def _poll_for_load_report(self, arrived: asyncio.Future[HostActorLoadReport]) -> None:
         async def ask(seconds: float) -> None:
             with contextlib.suppress(Error):
                 host = self._cluster.actor_proxy(Host, self.name, seconds=limits.ACTOR_START_TIMEOUT_SECONDS)
@@ -288,7 +288,7 @@ class HostSupervisor:
         seconds = HOST_REPORT_LONG_POLL_SECONDS if self._is_responding else 0.0
         eager_until = boottime() + seconds + _HOST_REPORT_OVERDUE_SECONDS + _HOST_SUSPECTED_AFTER_SECONDS
         while True:
-            self._dependencies.spawn(ask(seconds))
+            self._dependencies.spawn_task(ask(seconds))
             await asyncio.sleep(
                 seconds + _HOST_PROBE_INTERVAL_SECONDS
                 if boottime() < eager_until
@@ -296,7 +296,7 @@ class HostSupervisor:
             )
             seconds = 0.0
 
-    async def _replace_if_failed(self, arrived: asyncio.Future[HostReport]) -> None:
+    async def _replace_if_failed(self, arrived: asyncio.Future[HostActorLoadReport]) -> None:
         failure = await self._dependencies.failure_detector.wait_for_failure_or_recovery(
             self.name, lambda: asyncio.shield(arrived)
         )
@@ -307,17 +307,17 @@ class HostSupervisor:
             async with self._host_replacement_lock:
                 await self._cluster.start_host(self.name, self.region, self.node)
         else:
-            log.write_event(log.Event("state", f"replacing {self.name}, which does not respond"))
+            log.write_log_event(log.LogEvent("state", f"replacing {self.name}, which does not respond"))
             await self._replace_after_failure(failure.cause)
 
-    async def _relocate_if_partitioned(self, report: HostReport) -> None:
+    async def _relocate_if_partitioned(self, report: HostActorLoadReport) -> None:
         """Move the host actor to another node if it cannot reach followers that the registry can reach."""
         quorum, now = majority(limits.FOLLOWERS), boottime()
         if len(report.unresponsive_followers) < quorum or now < self._next_relocation_allowed_at:
-            self._partitioned_since = None
+            self._cut_off_from_followers_since = None
             return
         has_other_node = (
-            len(await self._dependencies.node_surveyor.nodes_eligible_for_actors(cached=True)) > 1
+            len(await self._dependencies.follower_node_monitor.nodes_eligible_for_actors(cached=True)) > 1
         )
         if (
             not has_other_node
@@ -328,14 +328,16 @@ class HostSupervisor:
             )
             < quorum
         ):
-            self._partitioned_since = None
-        elif self._partitioned_since is None:
-            self._partitioned_since = now
-        elif now - self._partitioned_since >= _PARTITIONED_HOST_GRACE_SECONDS:
+            self._cut_off_from_followers_since = None
+        elif self._cut_off_from_followers_since is None:
+            self._cut_off_from_followers_since = now
+        elif now - self._cut_off_from_followers_since >= _PARTITIONED_HOST_GRACE_SECONDS:
             self._next_relocation_allowed_at = (
                 now
                 + _MIN_HOST_RELOCATION_INTERVAL_SECONDS
                 * self._dependencies.failure_detector.failure_timeout_multiplier(self.name)
             )
-            log.write_event(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
+            log.write_log_event(
+                log.LogEvent("state", f"moving {self.name}, which cannot reach its followers")
+            )
             await self._replace_after_failure(RestartCause.NODE_LOST)

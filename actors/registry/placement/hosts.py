@@ -12,23 +12,23 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor, HostSupervisorDependencies
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.hosting import HostReport, host_actor_name
-from raylite.policies.lru import SqlCache
+from raylite.policies.hosting import HostActorLoadReport, host_actor_name
+from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.placement.hosts import (
-    HostLoad,
-    choose_host,
+    HostActorOccupancy,
+    choose_host_actor,
     choose_host_for_waking_database,
     choose_node_for_host_actor,
     needs_another_host_actor,
 )
-from raylite.policies.system import Node, Settings, database_of_actor, primary_name
+from raylite.policies.system import Node, Settings, database_of_actor, primary_actor_name
 
 _FREE_SLOT_WAIT_SECONDS: Final = 3.0
 """Time that a primary or replica waits for a slot while all hosts are full."""
@@ -49,12 +49,12 @@ class HostPool:
         cluster: Cluster,
         databases: DatabaseEntryStore,
         versions: MessageVersionCounter,
-        surveyor: NodeSurveyor,
+        surveyor: FollowerNodeMonitor,
         followers: FollowerClient,
         detector: FailureDetector,
         settings: Settings,
-        spawn: SpawnTask,
-        on_report: Callable[[HostSupervisor, HostReport], None],
+        spawn: SpawnTaskCallback,
+        on_report: Callable[[HostSupervisor, HostActorLoadReport], None],
         actors_that_failed_to_close: Callable[[str], tuple[str, ...]],
     ) -> None:
         self._supervisor_dependencies = HostSupervisorDependencies(
@@ -73,7 +73,9 @@ class HostPool:
         self._supervisors: dict[str, HostSupervisor] = {}
         self._capacity_changed_event = asyncio.Event()
         self._last_eviction_poll_at_by_host: dict[str, float] = {}
-        self._last_node_by_closed_actor: SqlCache[str] = SqlCache(_CLOSED_ACTOR_NODE_CACHE_SIZE)
+        self._last_node_by_closed_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(
+            _CLOSED_ACTOR_NODE_CACHE_SIZE
+        )
 
     @property
     def host_names(self) -> list[str]:
@@ -95,7 +97,7 @@ class HostPool:
         ):
             _ = self[name]
 
-    async def remove(self, name: str) -> None:
+    async def stop_empty_host(self, name: str) -> None:
         """Stop an empty host actor, and do not start a replacement.
 
         Raises an `Error` if it still has primaries or replicas, or cannot be killed.
@@ -116,7 +118,7 @@ class HostPool:
         self.notify_slot_waiters()
 
     @contextlib.asynccontextmanager
-    async def reserve_slot(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
+    async def reserve_host_actor_slot(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
         """Reserve a slot in a host actor for a primary or replica, and yield the host actor's name.
 
         The caller commits the placement inside the `with` block. A host actor on `node` is preferred or,
@@ -127,46 +129,49 @@ class HostPool:
             Unreachable: No host actor of the region responds.
         """
         in_region = await self._nodes_in_region(region)
-        is_primary, began = actor == primary_name(database_of_actor(actor)), boottime()
+        is_primary, began = actor == primary_actor_name(database_of_actor(actor)), boottime()
         while True:
-            loads = self._host_loads(region)
+            loads = self._host_occupancies_in_region(region)
             if needs_another_host_actor(
                 [one for one in loads if not self[one.name].is_about_to_stop], for_primary=is_primary
             ):
                 self._start_host(region, in_region)
             last_node = self._last_node_by_closed_actor.get(actor, "")
             if (
-                host := choose_host(loads, node)
+                host := choose_host_actor(loads, node)
                 if node
                 else choose_host_for_waking_database(loads, last_node)
             ):
                 break
             await self._wait_for_free_host_slot(actor, region, boottime() - began)
-        with self._awake_databases.reserve_slot(actor, host):
+        with self._awake_databases.reserve_host_actor_slot(actor, host):
             yield host
 
     async def has_room_on_another_host(self, host: HostSupervisor) -> bool:
         """Return whether another host actor in the same region has a free slot, or a new one can be started."""
-        nodes, loads = await self._nodes_in_region(host.region), self._host_loads(host.region)
+        nodes, loads = await self._nodes_in_region(host.region), self._host_occupancies_in_region(host.region)
         can_start = self._choose_node_for_new_host(host.region, nodes) is not None
         return can_start or any(
-            one.name != host.name and one.guest_count < (one.max_guests or 1) for one in loads
+            one.name != host.name and one.primary_and_replica_count < (one.max_primaries_and_replicas or 1)
+            for one in loads
         )
 
     async def _nodes_in_region(self, region: str) -> list[Node]:
         nodes = (
             ()
-            if self._settings.virtual
-            else await self._supervisor_dependencies.node_surveyor.nodes_eligible_for_actors(cached=True)
+            if self._settings.simulated_region_names
+            else await self._supervisor_dependencies.follower_node_monitor.nodes_eligible_for_actors(
+                cached=True
+            )
         )
         return [one for one in nodes if one.region == region]
 
     def _choose_node_for_new_host(self, region: str, nodes: list[Node]) -> str | None:
         ids, head = [one.id for one in nodes], next((one.id for one in nodes if one.head), "")
-        staying = [one for one in self._host_loads(region) if not self[one.name].is_draining]
+        staying = [one for one in self._host_occupancies_in_region(region) if not self[one.name].is_draining]
         return choose_node_for_host_actor(staying, ids, self._settings.config.hosts_per_node, head)
 
-    def _host_loads(self, region: str) -> list[HostLoad]:
+    def _host_occupancies_in_region(self, region: str) -> list[HostActorOccupancy]:
         return [one.actor_count_and_capacity for one in self._supervisors.values() if one.region == region]
 
     def _start_host(self, region: str, nodes: list[Node]) -> None:
@@ -180,23 +185,23 @@ class HostPool:
             self._supervisors[name] = HostSupervisor(name, node, self._supervisor_dependencies)
 
     async def _wait_for_free_host_slot(self, actor: str, region: str, waited_seconds: float) -> None:
-        loads, changed = self._host_loads(region), self._capacity_changed_event
-        if all(one.max_guests for one in loads) and waited_seconds >= _FREE_SLOT_WAIT_SECONDS:
+        loads, changed = self._host_occupancies_in_region(region), self._capacity_changed_event
+        if all(one.max_primaries_and_replicas for one in loads) and waited_seconds >= _FREE_SLOT_WAIT_SECONDS:
             raise Overloaded(
                 f"The hosts of region {region!r} are full, and none of their databases is idle.",
-                sum(one.guest_count for one in loads),
+                sum(one.primary_and_replica_count for one in loads),
                 "Try again later, add a node, or raise host_capacity, hosts_per_node or the limit on open files.",
             )
         if waited_seconds >= limits.ACTOR_START_TIMEOUT_SECONDS:
             raise Unreachable(actor, f"no host in region {region!r} is ready to run it")
         for one in loads:
             if (
-                one.max_guests
+                one.max_primaries_and_replicas
                 and boottime() - self._last_eviction_poll_at_by_host.get(one.name, 0.0)
                 >= _EVICTION_POLL_SECONDS
             ):
                 self._last_eviction_poll_at_by_host[one.name] = boottime()
-                self._supervisor_dependencies.spawn(
+                self._supervisor_dependencies.spawn_task(
                     self[one.name].refresh_load_report()
                 )  # its report starts evictions
         with contextlib.suppress(TimeoutError):

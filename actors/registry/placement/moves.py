@@ -24,7 +24,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
 from raylite.policies.hosting import PlacementMode
-from raylite.policies.system import database_of_actor, primary_name
+from raylite.policies.system import database_of_actor, primary_actor_name
 
 PRIMARY_DRAIN_TIMEOUT_SECONDS: Final = 2.0
 """Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""
@@ -48,7 +48,7 @@ class DatabaseMover:
         hosts: HostPool,
         cluster: Cluster,
     ) -> None:
-        self._databases, self._reconciler, self._host_pool, self._cluster = (
+        self._database_entry_store, self._actor_reconciler, self._host_pool, self._cluster = (
             databases,
             reconciler,
             hosts,
@@ -60,9 +60,9 @@ class DatabaseMover:
 
         It stays if it is not in a host actor, its node is draining, or its primary cannot be drained in time.
         """
-        actor = primary_name(name)
-        async with self._databases.lock_database_name(name):
-            entry = self._databases.find_active_database(name)
+        actor = primary_actor_name(name)
+        async with self._database_entry_store.lock_database_name(name):
+            entry = self._database_entry_store.find_active_database(name)
             if (
                 entry is None
                 or not entry.primary_host_actor
@@ -70,20 +70,22 @@ class DatabaseMover:
             ):
                 return False
             try:
-                await self._reconciler.reconcile(name, replicas=False)  # an earlier standby must be gone
-                with self._databases.awake_databases.reserve_slot(actor, ""):
-                    await self._reconciler.start_standby_primary(
+                await self._actor_reconciler.reconcile(
+                    name, replicas=False
+                )  # an earlier standby must be gone
+                with self._database_entry_store.awake_databases.reserve_host_actor_slot(actor, ""):
+                    await self._actor_reconciler.start_standby_primary(
                         entry, self._host_pool[entry.primary_host_actor].node
                     )
                     await self._cluster.actor_proxy(
                         Primary, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
                     ).status()
-                    if is_drained := await self._drain_primary(entry):
-                        await self._databases.commit_entry(entry.with_host_actor_assignments({}))
+                    if is_drained := await self._drain_primary_queries(entry):
+                        await self._database_entry_store.commit_entry(entry.with_host_actor_assignments({}))
             except BaseException:
-                self._reconciler.schedule_reconcile(name)
+                self._actor_reconciler.schedule_reconcile(name)
                 raise
-            await self._reconciler.reconcile(name)
+            await self._actor_reconciler.reconcile(name)
             return is_drained
 
     async def move_to_shared_host(self, name: str) -> bool:
@@ -91,17 +93,19 @@ class DatabaseMover:
 
         It stays if it has no dedicated actors, or its primary cannot be drained in time.
         """
-        actor = primary_name(name)
-        async with self._databases.lock_database_name(name):
-            entry = self._databases.find_active_database(name)
+        actor = primary_actor_name(name)
+        async with self._database_entry_store.lock_database_name(name):
+            entry = self._database_entry_store.find_active_database(name)
             if entry is None or entry.primary_host_actor:
                 return False
             node = (await self._cluster.actor_process_state(actor)).node
-            async with self._host_pool.reserve_slot(actor, entry.region, node) as host:
-                if not await self._drain_primary(entry):
+            async with self._host_pool.reserve_host_actor_slot(actor, entry.region, node) as host:
+                if not await self._drain_primary_queries(entry):
                     return False
-                await self._databases.commit_entry(entry.with_host_actor_assignments({actor: host}))
-            await self._reconciler.reconcile(name)
+                await self._database_entry_store.commit_entry(
+                    entry.with_host_actor_assignments({actor: host})
+                )
+            await self._actor_reconciler.reconcile(name)
             return True
 
     async def evacuate_and_replace_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
@@ -124,20 +128,23 @@ class DatabaseMover:
             async with asyncio.timeout(_HOST_EVACUATION_TIMEOUT_SECONDS):
                 if await self._host_pool.has_room_on_another_host(host):
                     await asyncio.gather(
-                        *map(evacuate, self._databases.awake_databases.actors_assigned_to_host(host.name))
+                        *map(
+                            evacuate,
+                            self._database_entry_store.awake_databases.actors_assigned_to_host(host.name),
+                        )
                     )
         await host.replace_host()
 
     async def _pin_database_to_dedicated_actors(self, name: str, stuck: tuple[str, ...]) -> None:
-        async with self._databases.lock_database_name(name):
-            entry = await self._databases.get(name)
-            if entry.primary_host_actor and primary_name(name) not in stuck:
+        async with self._database_entry_store.lock_database_name(name):
+            entry = await self._database_entry_store.get(name)
+            if entry.primary_host_actor and primary_actor_name(name) not in stuck:
                 with contextlib.suppress(Error):
                     await self._drain_primary_with_retries(entry, 0.0)
-            pinned = msgspec.structs.replace(entry, placement=PlacementMode.DEDICATED.value)
-            await self._databases.commit_entry(pinned.with_host_actor_assignments({}))
+            pinned = msgspec.structs.replace(entry, placement_mode=PlacementMode.DEDICATED.value)
+            await self._database_entry_store.commit_entry(pinned.with_host_actor_assignments({}))
             with contextlib.suppress(Error):  # it goes on in the background
-                await self._reconciler.reconcile(name)
+                await self._actor_reconciler.reconcile(name)
 
     async def relocate_dedicated_actor(self, actor: str, source: str, node: str = "") -> None:
         """Move a primary or replica that has its own process off the node `source`, and wait until it is up.
@@ -145,20 +152,22 @@ class DatabaseMover:
         For a primary, `node` is the preferred destination.
         """
         name = database_of_actor(actor)
-        async with self._databases.lock_database_name(name):
-            entry = self._databases.find_active_database(name)
+        async with self._database_entry_store.lock_database_name(name):
+            entry = self._database_entry_store.find_active_database(name)
             if (
                 entry is None or entry.host_actor_by_primary_or_replica.get(actor) != ""
             ):  # the actor should not run at all
-                self._reconciler.mark_actors_possibly_running(name, (actor,))
-                await self._reconciler.reconcile(name)
+                self._actor_reconciler.mark_actors_possibly_running(name, (actor,))
+                await self._actor_reconciler.reconcile(name)
                 return
             if (await self._cluster.actor_process_state(actor)).node != source:
                 return
-            if actor == primary_name(name):
+            if actor == primary_actor_name(name):
                 await self._drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
-            await self._reconciler.relocate_dedicated_actor(entry, actor, source, node)
-        await self._cluster.actor_proxy(ActorService, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS).up()
+            await self._actor_reconciler.relocate_dedicated_actor(entry, actor, source, node)
+        await self._cluster.actor_proxy(
+            ActorService, actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
+        ).wait_until_started()
 
     async def choose_target_node(self, actor: str, source: HostSupervisor) -> str:
         """Return the node to which a primary or replica should move from the host actor `source`.
@@ -166,8 +175,8 @@ class DatabaseMover:
         That node has a host actor with a free slot. One is started if necessary.
         """
         async with (
-            self._databases.lock_database_name(database_of_actor(actor)),
-            self._host_pool.reserve_slot(actor, source.region) as host,
+            self._database_entry_store.lock_database_name(database_of_actor(actor)),
+            self._host_pool.reserve_host_actor_slot(actor, source.region) as host,
         ):
             return self._host_pool[host].node
 
@@ -179,17 +188,17 @@ class DatabaseMover:
         A primary gets about `seconds` to finish its queries and transactions.
         """
         name = database_of_actor(actor)
-        async with self._databases.lock_database_name(name):
-            entry = self._databases.find_active_database(name)
+        async with self._database_entry_store.lock_database_name(name):
+            entry = self._database_entry_store.find_active_database(name)
             if entry is None or entry.hosts_by_actor.get(actor) != source.name:
                 return
-            async with self._host_pool.reserve_slot(actor, source.region, node) as host:
-                if actor == primary_name(name):
+            async with self._host_pool.reserve_host_actor_slot(actor, source.region, node) as host:
+                if actor == primary_actor_name(name):
                     await self._drain_primary_with_retries(entry, seconds)
-                await self._databases.commit_entry(
+                await self._database_entry_store.commit_entry(
                     entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
                 )
-            await self._reconciler.reconcile(name)
+            await self._actor_reconciler.reconcile(name)
 
     async def _drain_primary_with_retries(self, entry: DatabaseEntry, seconds: float) -> None:
         """Try for about `seconds`, and at least once, to drain a primary that must move in any case.
@@ -202,19 +211,19 @@ class DatabaseMover:
         """
         until, is_drained = boottime() + seconds, True
         with contextlib.suppress(Error):
-            while not await self._drain_primary(entry):
+            while not await self._drain_primary_queries(entry):
                 if boottime() >= until:
-                    is_drained = await self._drain_primary(entry, force=True)
+                    is_drained = await self._drain_primary_queries(entry, force=True)
                     break
                 await asyncio.sleep(_PRIMARY_DRAIN_RETRY_SECONDS)
         if not is_drained:
             raise Unreachable(
-                primary_name(entry.name), "the move waits for a running script, import or restore"
+                primary_actor_name(entry.name), "the move waits for a running script, import or restore"
             )
 
-    async def _drain_primary(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
+    async def _drain_primary_queries(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
         seconds = PRIMARY_DRAIN_TIMEOUT_SECONDS + limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         primary = self._cluster.actor_proxy(
-            Primary, primary_name(entry.name), host=entry.primary_host_actor, seconds=seconds
+            Primary, primary_actor_name(entry.name), host=entry.primary_host_actor, seconds=seconds
         )
-        return await primary.drain(PRIMARY_DRAIN_TIMEOUT_SECONDS, force)
+        return await primary.drain_queries(PRIMARY_DRAIN_TIMEOUT_SECONDS, force)

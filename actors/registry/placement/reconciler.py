@@ -21,11 +21,11 @@ from raylite.actors.registry.catalogue.awake import (
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.start_queue import CONCURRENT_STARTS_PER_NODE, ActorStartQueue
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
@@ -35,7 +35,7 @@ from raylite.policies.hosting import PlacementMode
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement.hosts import effective_placement_mode
 from raylite.policies.placement.replication import ReplicationMode, ReplicationSetting
-from raylite.policies.system import database_of_actor, primary_name, replica_name
+from raylite.policies.system import database_of_actor, primary_actor_name, replica_actor_name
 
 _RECONCILE_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 _MAX_LISTED_PROBLEMS: Final = 10
@@ -46,7 +46,7 @@ class TrackedDatabaseActor:
     """A record of a primary or replica that may be running. An empty `database_id` means that it must stop."""
 
     actor_name: str
-    host: str
+    host_actor_name: str
     database_id: str
     is_started: bool = False
 
@@ -64,20 +64,20 @@ class DatabaseActorReconciler:
         databases: DatabaseEntryStore,
         cluster: Cluster,
         hosts: HostPool,
-        surveyor: NodeSurveyor,
+        surveyor: FollowerNodeMonitor,
         bootstrapper: LogBootstrapper,
         rebuilding: DatabaseRebuilder,
         route_publisher: RoutePublisher,
         config: Config,
-        spawn: SpawnTask,
+        spawn: SpawnTaskCallback,
     ) -> None:
-        self._databases, self._awake_databases, self._cluster, self._host_pool = (
+        self._database_entry_store, self._awake_databases, self._cluster, self._host_pool = (
             databases,
             databases.awake_databases,
             cluster,
             hosts,
         )
-        self._node_surveyor, self._log_bootstrapper, self._database_rebuilder = (
+        self._follower_node_monitor, self._log_bootstrapper, self._database_rebuilder = (
             surveyor,
             bootstrapper,
             rebuilding,
@@ -90,7 +90,7 @@ class DatabaseActorReconciler:
         self._dedicated_actor_start_queue = ActorStartQueue(cluster, self.schedule_reconcile, spawn)
 
     @property
-    def problems(self) -> tuple[str, ...]:
+    def problem_messages(self) -> tuple[str, ...]:
         """Messages about the databases whose actors could not be made to match the catalogue, with the reasons."""
         found = [
             f"database {name!r} could not start: {why}"
@@ -104,7 +104,7 @@ class DatabaseActorReconciler:
 
     async def adopt_running_actors(self) -> None:
         """Record and reconcile the actors left by an earlier registry, which may have died at any step."""
-        running = dict.fromkeys(await self._cluster.dedicated_actor_names())
+        running = dict.fromkeys(await self._cluster.own_process_database_actor_names())
         await self._host_pool.adopt_existing_hosts()  # each host gets a complete list
         for name, entry in self._awake_databases.entries_by_name.items():
             self._tracked_actors_by_database[name] = [
@@ -126,7 +126,7 @@ class DatabaseActorReconciler:
             (
                 instance
                 for instance in self._tracked_actors_by_database.get(name, ())
-                if instance.actor_name == primary_name(name)
+                if instance.actor_name == primary_actor_name(name)
             ),
             None,
         )
@@ -138,7 +138,7 @@ class DatabaseActorReconciler:
             instance.actor_name == actor
             and instance.is_started
             and instance.database_id
-            and not instance.host
+            and not instance.host_actor_name
             for instance in instances
         )
 
@@ -164,7 +164,7 @@ class DatabaseActorReconciler:
         while self._needs_reconcile_by_database[name]:
             self._needs_reconcile_by_database[name] = False
             try:
-                async with self._reconcile_semaphore, self._databases.lock_database_name(name):
+                async with self._reconcile_semaphore, self._database_entry_store.lock_database_name(name):
                     await self.reconcile(name)
             except Error as error:
                 self._error_message_by_database[name], self._needs_reconcile_by_database[name] = (
@@ -183,7 +183,7 @@ class DatabaseActorReconciler:
     def mark_actors_possibly_running(self, name: str, actors: Iterable[str]) -> None:
         """Record dedicated actors that may be running. The next `reconcile` stops those that should not."""
         instances = self._tracked_actors_by_database.setdefault(name, [])
-        known = {instance.actor_name for instance in instances if not instance.host}
+        known = {instance.actor_name for instance in instances if not instance.host_actor_name}
         instances += [TrackedDatabaseActor(actor, "", "") for actor in actors if actor not in known]
 
     def restart_database_actors(self, name: str) -> None:
@@ -198,7 +198,7 @@ class DatabaseActorReconciler:
         It waits until the old primary unlocks the database's directory. The next `reconcile` keeps it if the
         catalogue has recorded the move, and otherwise stops it.
         """
-        instance = TrackedDatabaseActor(primary_name(entry.name), "", entry.database_id)
+        instance = TrackedDatabaseActor(primary_actor_name(entry.name), "", entry.database_id)
         self._tracked_actors_by_database.setdefault(entry.name, []).append(instance)
         await self._cluster.start_primary(
             primary_config(entry, 2 * limits.ACTOR_START_TIMEOUT_SECONDS), node=node
@@ -211,7 +211,7 @@ class DatabaseActorReconciler:
         For a primary, `node` is the preferred destination.
         """
         try:
-            if actor == primary_name(entry.name):
+            if actor == primary_actor_name(entry.name):
                 await self._stop_actor(TrackedDatabaseActor(actor, "", ""), gracefully=True)
                 await self._cluster.start_primary(primary_config(entry), avoid, strictly=True, node=node)
             else:
@@ -225,7 +225,7 @@ class DatabaseActorReconciler:
         """Give a database followers and a log, unless it has them. Return its current entry."""
         if entry.members is None:
             await self._database_rebuilder.upload_recovery_epoch_start(entry)
-            entry = await self._databases.commit_entry(
+            entry = await self._database_entry_store.commit_entry(
                 entry, await self._log_bootstrapper.create_initial_membership(entry)
             )
         if entry.state in (DatabaseState.CREATING, DatabaseState.RECOVERING):
@@ -246,18 +246,18 @@ class DatabaseActorReconciler:
         )  # after the commit, a later registry would take them for wanted
         entry = await self.ensure_log_bootstrapped(entry)
         nodes, regions = (
-            await self._node_surveyor.nodes_eligible_for_actors(cached=True),
-            await self._node_surveyor.regions(cached=True),
+            await self._follower_node_monitor.nodes_eligible_for_actors(cached=True),
+            await self._follower_node_monitor.regions(cached=True),
         )
         entry, actor = (
             entry_with_added_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE),
-            primary_name(entry.name),
+            primary_actor_name(entry.name),
         )
         if await self._should_wake_in_dedicated_actors(entry, len(nodes), briefly=briefly):
-            with self._awake_databases.reserve_slot(actor, ""):
+            with self._awake_databases.reserve_host_actor_slot(actor, ""):
                 yield entry
         else:
-            async with self._host_pool.reserve_slot(actor, entry.region) as host:
+            async with self._host_pool.reserve_host_actor_slot(actor, entry.region) as host:
                 yield entry.with_host_actor_assignments({actor: host})
 
     async def _should_wake_in_dedicated_actors(
@@ -269,14 +269,14 @@ class DatabaseActorReconciler:
         dedicated databases. With more databases wakes are frequent, and dedicated actors take seconds to start,
         so they are kept for the busy ones.
         """
-        mode = effective_placement_mode(entry.placement, self._config)
+        mode = effective_placement_mode(entry.placement_mode, self._config)
         if mode is not PlacementMode.AUTO:
             return mode is PlacementMode.DEDICATED
-        slots = host_placement.max_dedicated_databases(self._config, nodes)
+        slots = host_placement.max_databases_with_own_actors(self._config, nodes)
         if briefly or len(self._awake_databases.entries_by_name) > slots:
             return False
         return (
-            await self._databases.catalogue.count() <= slots
+            await self._database_entry_store.catalogue.count_databases() <= slots
             and self._awake_databases.used_and_reserved_slot_count("") < slots
         )
 
@@ -291,14 +291,14 @@ class DatabaseActorReconciler:
             entry = self._awake_databases.entries_by_name.get(name)
             if entry is not None and entry.state is DatabaseState.RECOVERING:
                 async with self.prepare_database_wake(entry) as active:
-                    entry = await self._databases.commit_entry(active)
+                    entry = await self._database_entry_store.commit_entry(active)
             if entry is None:
-                self._route_publisher.mark_changed(name)
+                self._route_publisher.mark_route_changed(name)
                 await self._stop_unwanted_actors(name)
                 return
-            await self._stop_unwanted_actors(name, only=primary_name(name))
-            await self._start_actor(entry, primary_name(name))
-            self._route_publisher.mark_changed(name)
+            await self._stop_unwanted_actors(name, only=primary_actor_name(name))
+            await self._start_actor(entry, primary_actor_name(name))
+            self._route_publisher.mark_route_changed(name)
             if replicas:
                 await self._reconcile_replicas(entry)
         except BaseException:  # the caller may have been cancelled
@@ -307,15 +307,15 @@ class DatabaseActorReconciler:
 
     async def start_hosted_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
         """Start a database's replica in a host actor of `region`, and return the updated catalogue entry."""
-        actor = replica_name(entry.name, region)
-        async with self._host_pool.reserve_slot(actor, region) as host:
-            entry = await self._databases.commit_entry(
+        actor = replica_actor_name(entry.name, region)
+        async with self._host_pool.reserve_host_actor_slot(actor, region) as host:
+            entry = await self._database_entry_store.commit_entry(
                 entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
             )
         try:
             await self._start_actor(entry, actor)
         finally:
-            self._route_publisher.mark_changed(entry.name)
+            self._route_publisher.mark_route_changed(entry.name)
         return entry
 
     async def _reconcile_replicas(self, entry: DatabaseEntry) -> None:
@@ -326,17 +326,20 @@ class DatabaseActorReconciler:
             entry = await self.start_hosted_replica(entry, region)
 
     async def _start_actor(self, entry: DatabaseEntry, actor: str) -> None:
-        host, instances = (
+        host_actor_name, instances = (
             entry.hosts_by_actor.get(actor, ""),
             self._tracked_actors_by_database.setdefault(entry.name, []),
         )
-        instance = next((one for one in instances if (one.actor_name, one.host) == (actor, host)), None)
+        instance = next(
+            (one for one in instances if (one.actor_name, one.host_actor_name) == (actor, host_actor_name)),
+            None,
+        )
         if instance is None:
-            instances.append(instance := TrackedDatabaseActor(actor, host, entry.database_id))
+            instances.append(instance := TrackedDatabaseActor(actor, host_actor_name, entry.database_id))
         if instance.is_started:
             return
-        if host:
-            await self._host_pool[host].send_actor_assignments(
+        if host_actor_name:
+            await self._host_pool[host_actor_name].send_actor_assignments(
                 start=(primary_or_replica_config(entry, actor),)
             )
         elif not await self._start_dedicated_actor(entry, actor):
@@ -350,12 +353,12 @@ class DatabaseActorReconciler:
         """
         max_starts = sum(
             max(CONCURRENT_STARTS_PER_NODE, node.cpus)
-            for node in await self._node_surveyor.nodes_eligible_for_actors(cached=True)
+            for node in await self._follower_node_monitor.nodes_eligible_for_actors(cached=True)
         )
         if not self._dedicated_actor_start_queue.try_acquire_start_slot(actor, max_starts):
             return False
         try:
-            if actor == primary_name(entry.name):
+            if actor == primary_actor_name(entry.name):
                 await self._cluster.start_primary(primary_config(entry))
             else:
                 await self._cluster.start_replica(entry, region_of_replica(actor))
@@ -381,7 +384,7 @@ class DatabaseActorReconciler:
         for instance in [*instances]:
             if (
                 only in ("", instance.actor_name)
-                and (instance.actor_name, instance.host, instance.database_id) not in wanted
+                and (instance.actor_name, instance.host_actor_name, instance.database_id) not in wanted
             ):
                 has_successor = (
                     entry is not None
@@ -390,16 +393,18 @@ class DatabaseActorReconciler:
                 )
                 instance.database_id = ""
                 await self._stop_actor(
-                    instance, gracefully=has_successor and instance.actor_name == primary_name(name)
+                    instance, gracefully=has_successor and instance.actor_name == primary_actor_name(name)
                 )
                 instances.remove(instance)
         if not instances:
             self._tracked_actors_by_database.pop(name, None)
 
     async def _stop_actor(self, instance: TrackedDatabaseActor, *, gracefully: bool) -> None:
-        if instance.host:
-            await self._host_pool[instance.host].send_actor_assignments(stop=(instance.actor_name,))
-            self._host_pool.on_hosted_actor_closed(instance.actor_name, instance.host)
+        if instance.host_actor_name:
+            await self._host_pool[instance.host_actor_name].send_actor_assignments(
+                stop=(instance.actor_name,)
+            )
+            self._host_pool.on_hosted_actor_closed(instance.actor_name, instance.host_actor_name)
             return
         self._dedicated_actor_start_queue.remove(instance.actor_name)
         if gracefully:  # it releases its lease, so that its successor need not wait

@@ -44,7 +44,7 @@ class RoutePublisher:
         self._changed_database_names: dict[str, None] = {}
         self._routes_changed_event, self._publish_lock = asyncio.Event(), asyncio.Lock()
 
-    def mark_changed(self, name: str) -> None:
+    def mark_route_changed(self, name: str) -> None:
         """Mark a database's route as changed, so that it is sent to the routing actor soon."""
         if (
             self._delivered_table_version or self._publish_lock.locked()
@@ -57,14 +57,14 @@ class RoutePublisher:
         while True:
             await self._routes_changed_event.wait()
             self._routes_changed_event.clear()
-            await self.flush()
+            await self.publish_pending_changes()
             await asyncio.sleep(
                 _ROUTE_UPDATE_COALESCE_SECONDS
                 if self._delivered_table_version
                 else limits.RETRY_DELAY_SECONDS
             )
 
-    async def flush(self) -> None:
+    async def publish_pending_changes(self) -> None:
         """Send the pending route changes to the routing actor now.
 
         After a failure, `check_routing_actor` repairs the table.
@@ -119,6 +119,6 @@ class RoutePublisher:
                 ROUTING_ACTOR_NAME, self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).pid
             ):
                 await self._cluster.replace_routing_actor()
-                restarts.report_restart(ROUTING_ACTOR_NAME, failure.cause)
-                self._failure_detector.record_replacement(ROUTING_ACTOR_NAME)
+                restarts.report_actor_restart(ROUTING_ACTOR_NAME, failure.cause)
+                self._failure_detector.record_actor_replacement(ROUTING_ACTOR_NAME)
             await self.publish()

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.service.service import ActorService, SpawnTask
+from raylite.actors.service.service import ActorService, SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.errors import Error
-from raylite.policies.system import database_of_actor, primary_name
+from raylite.policies.system import database_of_actor, primary_actor_name
 
 CONCURRENT_STARTS_PER_NODE: Final = 2
 """Number of dedicated actors that may start at a time for each node. A node with more CPUs allows one for each CPU."""
@@ -31,7 +31,7 @@ class ActorStartQueue:
         spawn: Starts a background task.
     """
 
-    def __init__(self, cluster: Cluster, retry: Callable[[str], None], spawn: SpawnTask) -> None:
+    def __init__(self, cluster: Cluster, retry: Callable[[str], None], spawn: SpawnTaskCallback) -> None:
         self._cluster, self._on_start_slot_available, self._spawn_task = cluster, retry, spawn
         self._max_concurrent_starts = 1
         self._waiting_actors: dict[str, None] = {}
@@ -57,7 +57,7 @@ class ActorStartQueue:
             with contextlib.suppress(Error):
                 await self._cluster.actor_proxy(
                     ActorService, actor, seconds=limits.PROCESS_START_TIMEOUT_SECONDS
-                ).up()
+                ).wait_until_started()
             if self._starting_actors.get(actor) is turn:
                 self.remove(actor)
 
@@ -77,11 +77,12 @@ class ActorStartQueue:
         replicas = [
             one
             for one in self._waiting_actors
-            if not _is_primary(one) and primary_name(database_of_actor(one)) not in self._starting_actors
+            if not _is_primary(one)
+            and primary_actor_name(database_of_actor(one)) not in self._starting_actors
         ]
         spare = self._max_concurrent_starts - len(self._starting_actors) - len(primaries)
         return primaries[: max(0, free)] + replicas[: max(0, spare)]
 
 
 def _is_primary(actor: str) -> bool:
-    return actor == primary_name(database_of_actor(actor))
+    return actor == primary_actor_name(database_of_actor(actor))

@@ -23,8 +23,8 @@ _PAGES_PER_AUDIT_INTERVAL: Final = 60
 That interval is also the pause between two passes over all databases.
 """
 
-SendCheckLogsRequest = Callable[[str, m.CheckLogs], Awaitable[object]]
-"""Sends a `CheckLogs` request to the named follower and returns the response, or raises an `Error`."""
+SendCheckLogsRequest = Callable[[str, m.FindMissingLogsRequest], Awaitable[object]]
+"""Sends a `FindMissingLogsRequest` to the named follower and returns the response, or raises an `Error`."""
 RepairDatabaseCallback = Callable[[DatabaseEntry, str], Awaitable[object]]
 """Wakes a database, so that its primary restores a follower's log or replaces the named follower."""
 
@@ -45,10 +45,10 @@ async def find_missing_logs(
         found, left = set[str](), iter(holdings)
         while part := tuple(islice(left, limits.HIBERNATED_LOGS_PER_AUDIT_REQUEST)):
             try:
-                answer = await ask(follower, m.CheckLogs("", part))
+                answer = await ask(follower, m.FindMissingLogsRequest("", part))
             except Error:
                 return None
-            if not isinstance(answer, m.MissingLogs):
+            if not isinstance(answer, m.FindMissingLogsReply):
                 return None
             found.update(answer.database_ids)
         return found
@@ -96,7 +96,7 @@ class FollowerLogAudit:
             self._send_check_logs_request,
             self._repair_database,
         ) = page, present, ask, repair
-        self._get_max_concurrent_repairs, self._clock = max_repairs, clock
+        self._get_max_concurrent_repairs, self._now_seconds = max_repairs, clock
         self._last_audited_database_name = ""
         self._silent_since_by_follower: dict[str, float] = {}
         self._last_repair_time_by_database: dict[str, float] = {}
@@ -118,7 +118,7 @@ class FollowerLogAudit:
         if members is not None:
             self._follower_sets_seen_this_pass.add(frozenset(member_follower_names(members)))
 
-    def forget_followers(self, followers: Collection[str]) -> None:
+    def discard_results_for_followers(self, followers: Collection[str]) -> None:
         """Discard the audit results that name any of these followers, which are no longer members of any database."""
         self._follower_sets_seen_last_pass = {
             one for one in self._follower_sets_seen_last_pass if one.isdisjoint(followers)
@@ -143,7 +143,7 @@ class FollowerLogAudit:
         """Check every database's follower logs once, without pauses or repairs, and then set `first_scan_done`."""
         after, silent = "", set[str]()
 
-        async def ask(follower: str, message: m.CheckLogs) -> object:
+        async def ask(follower: str, message: m.FindMissingLogsRequest) -> object:
             # a silent follower causes only one timeout
             return None if follower in silent else await self._send_check_logs_request(follower, message)
 
@@ -176,7 +176,7 @@ class FollowerLogAudit:
         before all repairs had started. The next call then checks the same page.
         """
         entries = await self._fetch_catalogue_page(self._last_audited_database_name, DATABASES_PER_AUDIT_PAGE)
-        found, now = await find_missing_logs(self._send_check_logs_request, entries), self._clock()
+        found, now = await find_missing_logs(self._send_check_logs_request, entries), self._now_seconds()
         self._record_followers_holding_logs(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
         silent = dict.fromkeys(found, now) | self._silent_since_by_follower
@@ -206,10 +206,10 @@ class FollowerLogAudit:
 
         async def repair(entry: DatabaseEntry, lost: list[str]) -> bool:
             async with slots:
-                if self._clock() >= until:
+                if self._now_seconds() >= until:
                     return False
                 self.database_ids_needing_compaction.discard(entry.database_id)
-                self._last_repair_time_by_database[entry.database_id] = self._clock()
+                self._last_repair_time_by_database[entry.database_id] = self._now_seconds()
                 with contextlib.suppress(Error):  # the next pass tries again
                     await self._repair_database(entry, next((one for one in lost if one in gone), ""))
                 return True

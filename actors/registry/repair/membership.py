@@ -14,11 +14,11 @@ from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.repair.audit import member_follower_names
-from raylite.actors.service.service import SpawnTask
+from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 
 _MAX_CONCURRENT_LOG_BOOTSTRAPS: Final = 8
 """Maximum number of hosted databases whose logs are bootstrapped again within `limits.PRIMARY_UNRESPONSIVE_SECONDS`."""
@@ -34,10 +34,10 @@ class MembershipRepair:
         bootstrapper: LogBootstrapper,
         waking: DatabaseWaker,
         hibernation: Hibernator,
-        spawn: SpawnTask,
+        spawn: SpawnTaskCallback,
     ) -> None:
         self._database_entry_store, self._cluster, self._log_bootstrapper = databases, cluster, bootstrapper
-        self._database_waker, self._hibernator, self._spawn_task = waking, hibernation, spawn
+        self._database_waker, self._database_hibernator, self._spawn_task = waking, hibernation, spawn
         self._bootstrapping_database_ids: set[str] = set()
 
     async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
@@ -50,12 +50,14 @@ class MembershipRepair:
             entry.primary_host_actor and follower in recorded
         ):  # followers ask about every idle guest
             return bool(recorded) and follower not in recorded
-        actor = primary_name(entry.name)
+        actor = primary_actor_name(entry.name)
         primary = self._cluster.actor_proxy(
             Primary, actor, host=entry.primary_host_actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         )
         members = (
-            await primary.current_members() if entry.primary_host_actor else (await primary.status()).members
+            await primary.current_follower_names()
+            if entry.primary_host_actor
+            else (await primary.status()).members
         )
         return bool(members) and follower not in members
 
@@ -70,15 +72,15 @@ class MembershipRepair:
             and len(self._bootstrapping_database_ids) < _MAX_CONCURRENT_LOG_BOOTSTRAPS
         ):
             self._bootstrapping_database_ids.add(entry.database_id)
-            self._spawn_task(self._bootstrap_log(entry))
+            self._spawn_task(self._create_log_on_followers(entry))
 
-    async def _bootstrap_log(self, entry: DatabaseEntry) -> None:
+    async def _create_log_on_followers(self, entry: DatabaseEntry) -> None:
         with contextlib.suppress(Error):
             await self._log_bootstrapper.bootstrap(entry)
         await asyncio.sleep(limits.PRIMARY_UNRESPONSIVE_SECONDS)
         self._bootstrapping_database_ids.discard(entry.database_id)
 
-    async def repair(self, entry: DatabaseEntry, gone: str) -> None:
+    async def repair_hibernating_database(self, entry: DatabaseEntry, gone: str) -> None:
         """Wake a hibernating database, so that its primary restores the log of a follower that has lost it.
 
         `gone` names a lost follower to replace, or is "". The database then hibernates again unless it is in
@@ -98,11 +100,14 @@ class MembershipRepair:
                 if gone and not is_late:
                     seconds = limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
                     primary = self._cluster.actor_proxy(
-                        Primary, primary_name(current.name), host=current.primary_host_actor, seconds=seconds
+                        Primary,
+                        primary_actor_name(current.name),
+                        host=current.primary_host_actor,
+                        seconds=seconds,
                     )
                     await primary.replace_follower(gone)
                     gone = ""
-                if await self._hibernator.hibernate(
+                if await self._database_hibernator.hibernate(
                     current, limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS, compacts=True
                 ):
                     return

@@ -14,7 +14,7 @@ from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
-from raylite.policies.system import database_of_actor, primary_name, replica_name
+from raylite.policies.system import database_of_actor, primary_actor_name, replica_actor_name
 
 
 class FailureReportHandler:
@@ -32,7 +32,7 @@ class FailureReportHandler:
         membership: MembershipRepair,
         lookup: Callable[[str], Awaitable[DatabaseEntry]],
     ) -> None:
-        self._database_entry_store, self._actor_reconciler, self._supervisor = (
+        self._database_entry_store, self._actor_reconciler, self._actor_supervisor = (
             databases,
             reconciler,
             supervision,
@@ -49,9 +49,9 @@ class FailureReportHandler:
             return await self._replace_primary_if_failed(entry)
         async with self._database_entry_store.lock_and_get_current_entry(entry) as current:
             if current.is_hibernating:  # the reporter may be a replica that should have stopped
-                replicas = (replica_name(current.name, region) for region in current.replica_regions)
+                replicas = (replica_actor_name(current.name, region) for region in current.replica_regions)
                 self._actor_reconciler.mark_actors_possibly_running(
-                    current.name, (primary_name(current.name), *replicas)
+                    current.name, (primary_actor_name(current.name), *replicas)
                 )
                 await self._actor_reconciler.reconcile(current.name)
         return False
@@ -77,7 +77,7 @@ class FailureReportHandler:
             *(
                 check(one)
                 for one in awake.values()
-                if one and one.name in self._database_entry_store.awake_databases.dedicated_database_names
+                if one and one.name in self._database_entry_store.awake_databases.databases_with_own_processes
             )
         )
         return tuple(one for one in others if one not in existing)
@@ -86,12 +86,12 @@ class FailureReportHandler:
         """Handle a report of a silent replica. Return whether the replica was replaced."""
         entry = await self._database_entry_store.get(database_of_actor(replica))
         is_started = self._actor_reconciler.has_started_dedicated_actor(replica)
-        return is_started and await self._supervisor.replace_replica_if_failed(
+        return is_started and await self._actor_supervisor.replace_replica_if_failed(
             entry, region_of_replica(replica)
         )
 
     async def _replace_primary_if_failed(self, entry: DatabaseEntry) -> bool:
         is_started = not entry.primary_host_actor and self._actor_reconciler.has_started_dedicated_actor(
-            primary_name(entry.name)
+            primary_actor_name(entry.name)
         )
-        return is_started and await self._supervisor.replace_primary_if_failed(entry)
+        return is_started and await self._actor_supervisor.replace_primary_if_failed(entry)

@@ -103,7 +103,7 @@ class FailureDetector:
         factor, replaced_at = self._last_replacement_by_actor.get(actor, (1, 0.0))
         return factor if boottime() - replaced_at < _REPLACEMENT_BACKOFF_RESET_SECONDS else 1
 
-    def record_replacement(self, actor: str) -> None:
+    def record_actor_replacement(self, actor: str) -> None:
         """Record that an actor was replaced, and double its failure timeouts, because it may only have been slow."""
         self._last_replacement_by_actor = {
             name: one
@@ -132,22 +132,27 @@ class FailureDetector:
                 return ActorFailure(RestartCause.CRASH, process)
             if process != watched:  # it has started, or has been restarted
                 watched, since, silent_at_cpu = process, boottime(), math.inf
-            progress, is_node_lost = await self._probe_process(process)
+            progress, is_node_lost = await self._probe_process_via_followers(process)
             seconds = (
                 limits.PROCESS_START_TIMEOUT_SECONDS if process.is_starting else self._hang_limit_seconds
             )
             is_hung = boottime() - since >= seconds * backoff
             if progress is not None:
-                silent_at_cpu = min(math.inf if responded.is_set() else silent_at_cpu, progress.cpu_seconds)
+                silent_at_cpu = min(
+                    math.inf if responded.is_set() else silent_at_cpu, progress.loop_thread_cpu_seconds
+                )
                 responded.clear()
                 is_hung |= (
                     progress.is_stalled
-                    or progress.cpu_seconds - silent_at_cpu >= MAX_UNRESPONSIVE_CPU_SECONDS * backoff
+                    or progress.loop_thread_cpu_seconds - silent_at_cpu
+                    >= MAX_UNRESPONSIVE_CPU_SECONDS * backoff
                 )
             if (is_hung or is_node_lost) and await self._cluster.actor_process_state(actor) == process:
                 return ActorFailure(RestartCause.NODE_LOST if is_node_lost else RestartCause.HUNG, process)
 
-    async def _probe_process(self, process: ActorProcessState) -> tuple[EventLoopHealth | None, bool]:
+    async def _probe_process_via_followers(
+        self, process: ActorProcessState
+    ) -> tuple[EventLoopHealth | None, bool]:
         """Ask the follower actors on a process's node whether that process's event loop makes progress.
 
         Return (health, is_node_lost). The health is None if no follower there responds. The node counts as
@@ -164,12 +169,14 @@ class FailureDetector:
         async def observe(name: str) -> EventLoopHealth:
             follower = self._cluster.actor_proxy(Follower, name, seconds=_PROCESS_PROBE_TIMEOUT_SECONDS)
             if process.is_starting:
-                await follower.up()
+                await follower.wait_until_started()
                 return EventLoopHealth(is_stalled=False)
             return await follower.check_event_loop_health(process.pid)
 
         async def witness(name: str) -> bool:
-            await self._cluster.actor_proxy(Follower, name, seconds=_OTHER_NODE_PROBE_TIMEOUT_SECONDS).up()
+            await self._cluster.actor_proxy(
+                Follower, name, seconds=_OTHER_NODE_PROBE_TIMEOUT_SECONDS
+            ).wait_until_started()
             return True
 
         progress, has_witness = await asyncio.gather(

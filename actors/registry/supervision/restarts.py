@@ -17,17 +17,17 @@ _MAX_RESTART_DETAIL_CHARACTERS: Final = 2000
 Ray's report of a memory shortage lists the node's largest processes, and can be several pages long.
 """
 
-restart_listeners: Final[set[Callable[[Restart], None]]] = set()
+actor_restart_listeners: Final[set[Callable[[Restart], None]]] = set()
 """The callbacks that are called with each actor restart. They must not block.
 
 On Ray, each process adds a callback that writes to the cluster's restart history.
 """
 
 
-def report_restart(actor: str, cause: RestartCause, detail: str = "") -> None:
-    """Log that an actor's process is being replaced, and notify `restart_listeners`. Never blocks."""
+def report_actor_restart(actor: str, cause: RestartCause, detail: str = "") -> None:
+    """Log that an actor's process is being replaced, and notify `actor_restart_listeners`. Never blocks."""
     text = f"{actor}: {cause}" + (f": {detail[:_MAX_RESTART_DETAIL_CHARACTERS]}" if detail else "")
     database = database_of_actor(actor) if is_primary_or_replica(actor) else ""
-    log.write_event(log.Event("restart", text, actor.partition(":")[0], database=database))
-    for listener in restart_listeners:
+    log.write_log_event(log.LogEvent("restart", text, actor.partition(":")[0], database=database))
+    for listener in actor_restart_listeners:
         listener(Restart(actor, cause, wall_seconds()))

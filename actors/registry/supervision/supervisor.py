@@ -22,7 +22,7 @@ from raylite.policies.errors import Error
 from raylite.policies.quorum import Member, Members, has_quorum_without
 from raylite.policies.restarts import RestartCause
 from raylite.policies.status import PRIMARY_BLOCKED_STATE
-from raylite.policies.system import REGISTRY_ACTOR_NAME, PrimaryConfig, primary_name, replica_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, PrimaryConfig, primary_actor_name, replica_actor_name
 
 GetPrimaryConfig = Callable[[DatabaseEntry], PrimaryConfig]
 FetchDatabaseLogStatus = Callable[[str, Member], Awaitable[object]]
@@ -60,7 +60,7 @@ class ActorSupervisor:
         found: BootstrapDatabaseLog,
         config: Config = DEFAULT_CONFIG,
     ) -> None:
-        self._cluster, self._get_primary_config, self._lease_seconds = (
+        self._cluster, self._get_primary_config, self._primary_lease_seconds = (
             cluster,
             config_of,
             config.lease_seconds,
@@ -69,7 +69,7 @@ class ActorSupervisor:
             self._fetch_follower_log_status,
             self._failure_detector,
             self._lock_database_entry,
-            self._bootstrap_log,
+            self._create_log_on_followers,
         ) = (
             inspect,
             detector,
@@ -87,7 +87,7 @@ class ActorSupervisor:
         config = None if entry.members is None else self._get_primary_config(entry)
         return config is not None and await self._replace_if_failed(
             entry,
-            primary_name(entry.name),
+            primary_actor_name(entry.name),
             lambda: self._detect_primary_failure(entry, config.members),
             lambda avoid, strictly: self._cluster.start_primary(config, avoid, strictly=strictly),
         )
@@ -98,7 +98,7 @@ class ActorSupervisor:
         Raises:
             DatabaseNotFound: The database has been deleted.
         """
-        actor = replica_name(entry.name, region)
+        actor = replica_actor_name(entry.name, region)
         return await self._replace_if_failed(
             entry,
             actor,
@@ -129,15 +129,15 @@ class ActorSupervisor:
                     return False
                 await self._cluster.kill_actor(actor)
                 detail = "the actor had no process" if failure.cause is RestartCause.CRASH else ""
-                restarts.report_restart(actor, failure.cause, detail)
-                self._failure_detector.record_replacement(actor)
+                restarts.report_actor_restart(actor, failure.cause, detail)
+                self._failure_detector.record_actor_replacement(actor)
                 await start(failure.process_state.node, failure.is_node_lost)
             return True
         finally:
             self._actors_being_diagnosed.remove(actor)
 
     async def _detect_primary_failure(self, entry: DatabaseEntry, members: Members) -> ActorFailure | None:
-        actor, state = primary_name(entry.name), ""
+        actor, state = primary_actor_name(entry.name), ""
 
         async def has_no_lease() -> bool:
             return await has_primary_lease_expired(
@@ -154,15 +154,15 @@ class ActorSupervisor:
             return state in (_STATE_OPEN, _STATE_OVER, PRIMARY_BLOCKED_STATE)
 
         with contextlib.suppress(Error):  # a follower without the log cannot vote
-            await self._bootstrap_log(entry)
+            await self._create_log_on_followers(entry)
         if not await has_no_lease():
             return None
         failure = await self._failure_detector.wait_for_failure_or_recovery(actor, has_opened)
-        if state == _STATE_OVER or (state == _STATE_OPEN and len(await self._cluster.nodes()) > 1):
+        if state == _STATE_OVER or (state == _STATE_OPEN and len(await self._cluster.live_nodes()) > 1):
             # If a primary that responds gets no lease, it has stopped serving or its node cannot reach the followers.
             failure = ActorFailure(RestartCause.HUNG, await self._cluster.actor_process_state(actor))
             await asyncio.sleep(
-                self._lease_seconds * self._failure_detector.failure_timeout_multiplier(actor)
+                self._primary_lease_seconds * self._failure_detector.failure_timeout_multiplier(actor)
             )
         return failure if failure and await has_no_lease() else None
 
@@ -211,4 +211,6 @@ def _follower_grants_no_lease(answer: object) -> bool:
 
     That is so if the lease has expired, or the follower has no log of the database.
     """
-    return isinstance(answer, m.NoSuchLog) or (isinstance(answer, m.LogStatus) and answer.lease_seconds <= 0)
+    return isinstance(answer, m.NoSuchLog) or (
+        isinstance(answer, m.LogStatusReply) and answer.lease_seconds_left <= 0
+    )

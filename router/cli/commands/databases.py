@@ -80,7 +80,7 @@ def create(
 @click.command(
     name="list",
     cls=Command,
-    glossaries={
+    help_glossaries={
         "Columns": {
             "primary": "The region of the primary.",
             "replicas": "The regions that have a read replica. `*` marks a replica that starts at the first session "
@@ -107,7 +107,7 @@ def create(
 @click.option("--awake", is_flag=True, help="Leave out hibernating databases.")
 @data_dir_option
 @json_option
-def list_(
+def list_databases_command(
     pattern: str, limit: int | None, after: str, awake: bool, data_dir: Path | None, as_json: bool
 ) -> None:
     """List databases in the order of their names.
@@ -135,7 +135,9 @@ def list_(
         )
 
 
-@click.command(cls=Command, glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP}, examples=["raylite info shop"])
+@click.command(
+    cls=Command, help_glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP}, examples=["raylite info shop"]
+)
 @database_argument
 @data_dir_option
 @json_option
@@ -154,7 +156,7 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
 
 @click.command(
     cls=Command,
-    glossaries={
+    help_glossaries={
         "Placements": {
             "auto": "Follow `raylite up --placement`. By default, the first few databases and the busiest ones are "
             "dedicated, and the others are shared.",
@@ -189,7 +191,7 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
             facts |= {"host": found.host, "asleep": found.asleep}
         else:
             facts["runs_in"] = describe_primary_placement(found.host, asleep=found.asleep)
-        output.print_fields(facts, as_json=as_json)
+        output.print_key_value_pairs(facts, as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite delete shop", "raylite delete shop --yes"])
@@ -207,7 +209,7 @@ def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
         click.confirm(f"Delete the database {name!r} and all its data?", abort=True, err=True)
     with open_cli_session(data_dir) as session:
         session.delete_database(name)
-        output.print_fields({"deleted": name}, as_json=as_json)
+        output.print_key_value_pairs({"deleted": name}, as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite undelete shop", "raylite undelete shop --as shop-old"])

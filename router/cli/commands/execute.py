@@ -24,7 +24,7 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
 
 @click.command(
     cls=Command,
-    glossaries={
+    help_glossaries={
         "Values of --session": {
             "first-unconstrained": "A read can go to any replica, so it can miss recent writes.",
             "first-primary": "The first query goes to the primary, so it sees every acknowledged write.",

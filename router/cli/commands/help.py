@@ -35,7 +35,7 @@ class Command(click.Command):
 
     Args:
         examples: Shell lines, which are printed without wrapping. A line starting with `#` is a comment.
-        glossaries: Terms and their meanings, such as the output columns, by heading. It can also be a
+        help_glossaries: Terms and their meanings, such as the output columns, by heading. It can also be a
             function that returns them, which is called only when the help is printed.
     """
 
@@ -43,12 +43,12 @@ class Command(click.Command):
         self,
         *args: Any,
         examples: Sequence[str],
-        glossaries: HelpGlossariesByHeading | Callable[[], HelpGlossariesByHeading] | None = None,
+        help_glossaries: HelpGlossariesByHeading | Callable[[], HelpGlossariesByHeading] | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self.examples = examples
-        self.glossaries = glossaries or {}
+        self.help_glossaries = help_glossaries or {}
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the start of `--help`: the command's description, then that of each positional argument."""
@@ -60,8 +60,8 @@ class Command(click.Command):
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the end of `--help`: the lists of terms and their meanings, then the usage examples."""
-        glossaries = self.glossaries() if callable(self.glossaries) else self.glossaries
-        for heading, terms in glossaries.items():
+        help_glossaries = self.help_glossaries() if callable(self.help_glossaries) else self.help_glossaries
+        for heading, terms in help_glossaries.items():
             _write_definition_list(formatter, heading, terms)
         with formatter.section("Examples"):
             for line in self.examples:

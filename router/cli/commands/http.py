@@ -18,7 +18,7 @@ from raylite.router.cli.commands.common import (
 )
 from raylite.router.cli.commands.help import Command, Group, argument
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.progress import step_spinner
+from raylite.router.cli.printing.progress import show_progress_spinner
 from raylite.router.client.moments import format_time_us
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
 @click.option(
     "--port",
     type=click.IntRange(1, 65535),
-    default=limits.HTTP_PORT,
+    default=limits.DEFAULT_HTTP_GATEWAY_PORT,
     show_default=True,
     metavar="PORT",
     help="The port to listen on.",
@@ -121,16 +121,16 @@ def serve(
             output.print_list_with_heading("ended", ended, as_json=as_json)
             return
         output.print_list_with_heading(
-            "serving", start_gateways(listen, every_node=every_node), as_json=as_json
+            "serving", start_http_gateways(listen, every_node=every_node), as_json=as_json
         )
 
 
-def start_gateways(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
+def start_http_gateways(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
     """Start the HTTP gateways and return their URLs. This process must already be connected to raylite."""
     from raylite.router.execution.background import background
     from raylite.router.gateway import gateway
 
-    with step_spinner(f"Starting the HTTP API on port {listen.port}"):
+    with show_progress_spinner(f"Starting the HTTP API on port {listen.port}"):
         return background.run(gateway.ensure_gateways_running(listen, every_node=every_node))
 
 
@@ -146,7 +146,7 @@ def token() -> None:
 
 
 @token.command(
-    glossaries={
+    help_glossaries={
         "Scopes": {
             "read": "List, inspect and export databases, and run queries that do not write.",
             "write": "Everything in `read`, and run queries that write.",
@@ -189,24 +189,26 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 
     with open_cli_session(data_dir):
         made, text = background.run(tokens.create(name, Scope(scope), database, days))
-        output.print_fields(
-            _token_details(made, {made.database_id: database}) | {"token": text}, as_json=as_json
+        output.print_key_value_pairs(
+            _token_details_for_display(made, {made.database_id: database}) | {"token": text}, as_json=as_json
         )
 
 
 @token.command(name="list", examples=["raylite token list"])
 @data_dir_option
 @json_option
-def list_(data_dir: Path | None, as_json: bool) -> None:
+def list_tokens_command(data_dir: Path | None, as_json: bool) -> None:
     """List the HTTP API's access tokens, without their secrets."""
     from raylite.router.execution.background import background
     from raylite.router.gateway import tokens
 
     with open_cli_session(data_dir):
-        found = background.run(tokens.all_tokens())
+        found = background.run(tokens.list_api_tokens())
         names = background.run(tokens.token_database_names_by_id(found))
         output.print_table(
-            [_token_details(one, names) for one in found], as_json=as_json, empty="There are no tokens."
+            [_token_details_for_display(one, names) for one in found],
+            as_json=as_json,
+            empty="There are no tokens.",
         )
 
 
@@ -225,10 +227,10 @@ def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
 
     with open_cli_session(data_dir):
         background.run(tokens.revoke(name))
-        output.print_fields({"revoked": name}, as_json=as_json)
+        output.print_key_value_pairs({"revoked": name}, as_json=as_json)
 
 
-def _token_details(one: Token, names: Mapping[str, str]) -> dict[str, object]:
+def _token_details_for_display(one: Token, names: Mapping[str, str]) -> dict[str, object]:
     """Return an API token's details for printing.
 
     `names` maps database ids to names. A deleted database is not in it, and is shown by its id.

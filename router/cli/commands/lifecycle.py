@@ -19,9 +19,9 @@ from raylite.router.cli.commands.common import (
     simulated_regions_option,
 )
 from raylite.router.cli.commands.help import Command
-from raylite.router.cli.commands.http import start_gateways
+from raylite.router.cli.commands.http import start_http_gateways
 from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE
-from raylite.router.cli.lifecycle.settings import parse_overrides
+from raylite.router.cli.lifecycle.settings import parse_setting_overrides
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.wording import count_with_noun
 
@@ -114,17 +114,17 @@ def up(
     from raylite.actors.cluster.gateways import GatewayOptions
     from raylite.router.cli.lifecycle import cluster
 
-    overrides = parse_overrides(assignments, mode)
+    overrides = parse_setting_overrides(assignments, mode)
     is_default = click.get_current_context().get_parameter_source("hibernate") is ParameterSource.DEFAULT
-    found = cluster.up(
+    found = cluster.start_raylite_system(
         data_dir, regions, cold, None if is_default else hibernate, retention, wan=wan, overrides=overrides
     )
     if port is not None:
         with open_cli_session(data_dir):
-            found["http"] = start_gateways(GatewayOptions("127.0.0.1", port, ""))[0]
+            found["http"] = start_http_gateways(GatewayOptions("127.0.0.1", port, ""))[0]
     if not as_json and not found["started"]:
         found["started"] = "no (raylite is already running and keeps its settings)"
-    output.print_fields(found, as_json=as_json)
+    output.print_key_value_pairs(found, as_json=as_json)
     if not as_json and "token" in found:
         output.print_note(
             "To submit Ray jobs, set RAY_ADDRESS to the dashboard URL, RAY_AUTH_MODE to `token` and RAY_AUTH_TOKEN to "
@@ -150,10 +150,10 @@ def down(data_dir: Path | None, as_json: bool) -> None:
     """
     from raylite.router.cli.lifecycle import cluster
 
-    found = cluster.down(data_dir)
+    found = cluster.stop_raylite_system(data_dir)
     if not as_json:
         found["ended"] = count_with_noun(len(cast("list[int]", found["ended"])), "process", "processes")
-    output.print_fields(found, as_json=as_json)
+    output.print_key_value_pairs(found, as_json=as_json)
 
 
 @click.command(cls=Command, examples=["raylite demo", "raylite demo --wan --seconds 20"])

@@ -70,7 +70,7 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
     from raylite.router.cli.migrations import migrations as files
 
     path = files.create_migration_file(folder, message, datetime.now(UTC))
-    output.print_fields({"database": name, "created": str(path)}, as_json=as_json)
+    output.print_key_value_pairs({"database": name, "created": str(path)}, as_json=as_json)
 
 
 @migrations.command(
@@ -82,7 +82,9 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
 @parallel_databases_option
 @data_dir_option
 @json_option
-def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json: bool) -> None:
+def list_pending_migrations_command(
+    name: str, folder: Path, parallel: int, data_dir: Path | None, as_json: bool
+) -> None:
     """List the migrations that have not been applied yet.
 
     With a pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.

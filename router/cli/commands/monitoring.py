@@ -20,7 +20,7 @@ from raylite.router.cli.printing.wording import ACTOR_TABLE_COLUMN_HELP, QUERY_R
 
 @click.command(
     cls=Command,
-    glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP},
+    help_glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP},
     examples=["raylite status", "raylite status shop", "raylite status --json | jq .tolerated_nodes"],
 )
 @argument("name", "Show only this database's primary and replicas, as `raylite info` does.", default="")
@@ -62,7 +62,7 @@ def _column_help_for_top_command() -> dict[str, dict[str, str]]:
 
 @click.command(
     cls=Command,
-    glossaries=_column_help_for_top_command,
+    help_glossaries=_column_help_for_top_command,
     examples=["raylite top", "raylite top 'tenant-*'", "raylite top --every 10 > load.txt"],
 )
 @database_pattern_argument
@@ -169,7 +169,7 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
 
 @click.command(
     cls=Command,
-    glossaries={
+    help_glossaries={
         "Measures": {
             "ms": "The total time that SQLite spent on all runs of the query.",
             "runs": "The number of runs.",

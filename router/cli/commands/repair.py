@@ -89,7 +89,9 @@ def recover(
     if not name:
         if gone:
             raise click.UsageError("--gone requires the NAME of a database.")
-        found = cluster.recover(data_dir, regions, cold, discarded, wan=wan, retention=retention)
+        found = cluster.start_system_from_cold_storage(
+            data_dir, regions, cold, discarded, wan=wan, retention=retention
+        )
         reports.print_system_recovery_report(found, as_json=as_json)
         return
     if cold or retention or regions or wan or discarded:
@@ -228,16 +230,16 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
     continues in the background, and you can repeat the command. See docs/operations/draining.md.
     """
     from raylite.router.admin.draining import drain_node, undrain_node
-    from raylite.router.cli.printing.progress import step_spinner
+    from raylite.router.cli.printing.progress import show_progress_spinner
 
     with open_cli_session(data_dir):
         if undo:
             undrain_node(node)
-            output.print_fields({"node": node, "state": "available"}, as_json=as_json)
+            output.print_key_value_pairs({"node": node, "state": "available"}, as_json=as_json)
             return
-        with step_spinner(f"Node {node}") as step:
+        with show_progress_spinner(f"Node {node}") as step:
             status = drain_node(node, timeout=timeout, progress=lambda now: step(now.summary))
         facts: dict[str, object] = {"node": status.node, "state": "drained" if status.done else "draining"}
         if as_json or not status.done:
             facts |= {"actors": status.actors, "databases": status.databases, "problem": status.problem}
-        output.print_fields(facts, as_json=as_json)
+        output.print_key_value_pairs(facts, as_json=as_json)

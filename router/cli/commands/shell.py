@@ -14,7 +14,7 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
 
 @click.command(
     cls=Command,
-    glossaries={"Values of --mode": OUTPUT_MODES},
+    help_glossaries={"Values of --mode": OUTPUT_MODES},
     examples=[
         "raylite shell shop",
         "raylite shell shop .tables",

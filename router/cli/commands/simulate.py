@@ -14,7 +14,7 @@ from raylite.router.cli.commands.common import (
 )
 from raylite.router.cli.commands.help import Command
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.progress import step_spinner
+from raylite.router.cli.printing.progress import show_progress_spinner
 
 _SOURCE_ROOT: Final = Path(__file__).resolve().parents[3]
 
@@ -57,7 +57,7 @@ def simulate(seed: int, seeds: int, processes: int, as_json: bool) -> None:
     """
     sys.path.insert(0, str(_find_source_checkout()))
     simulator = import_module("tests.simulation.core.command")
-    with step_spinner("Simulating") as step:
+    with show_progress_spinner("Simulating") as step:
         reports = simulator.run_all(range(seed, seed + seeds), processes)
         summary = simulator.summarize(reports, lambda done: step(f"{done} of {seeds} seeds"))
     if as_json:
@@ -68,7 +68,7 @@ def simulate(seed: int, seeds: int, processes: int, as_json: bool) -> None:
             "shares": summary.shares(),
             "failed": failed,
         }
-        output.print_fields(facts, as_json=True)
+        output.print_key_value_pairs(facts, as_json=True)
     else:
         click.echo("\n".join(summary.lines()))
     sys.exit(1 if summary.failed else 0)

@@ -71,7 +71,7 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
     """
     output.print_time_argument_as_utc(timestamp)
     with open_cli_session(data_dir) as session:
-        output.print_fields(session.time_travel_info(name, timestamp), as_json=as_json)
+        output.print_key_value_pairs(session.time_travel_info(name, timestamp), as_json=as_json)
 
 
 @time_travel.command(
@@ -101,7 +101,7 @@ def time_travel_restore(
         raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
     with open_cli_session(data_dir) as session:
         found = session.restore(name, moment)
-        output.print_fields({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)
+        output.print_key_value_pairs({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)
 
 
 @click.command(
@@ -151,7 +151,7 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     """
     with open_cli_session(data_dir) as session:
         found = session.verify_database(name)
-        output.print_fields(msgspec.structs.asdict(found), as_json=as_json)
+        output.print_key_value_pairs(msgspec.structs.asdict(found), as_json=as_json)
     sys.exit(EXIT_FAILED if found.problems else 0)
 
 

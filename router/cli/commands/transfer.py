@@ -126,7 +126,7 @@ def export(
             )
     # The summary must not end up in the exported data.
     with redirect_stdout(sys.stderr if file_descriptor_for_path(path) == 1 else sys.stdout):
-        output.print_fields(msgspec.structs.asdict(found), as_json=as_json)
+        output.print_key_value_pairs(msgspec.structs.asdict(found), as_json=as_json)
 
 
 def _parse_column_types(
@@ -219,7 +219,7 @@ def _parse_column_types(
 @create_if_missing_option
 @data_dir_option
 @json_option
-def import_(
+def import_file_command(
     name: str,
     path: Path,
     table: str | None,
@@ -260,7 +260,7 @@ def import_(
         if table is None:
             with transfer_progress_bar(f"Importing into {name}") as progress:
                 imported = database.import_file(path, progress=progress, timeout=timeout)
-            output.print_fields(msgspec.structs.asdict(imported), as_json=as_json)
+            output.print_key_value_pairs(msgspec.structs.asdict(imported), as_json=as_json)
             return
         with transfer_progress_bar(f"Loading {table}") as progress:
             loaded = database.load(
@@ -287,4 +287,4 @@ def import_(
             facts["columns"] = [
                 f"{column} {declared}".rstrip() for column, declared in loaded.columns.items()
             ]
-        output.print_fields(facts, as_json=as_json)
+        output.print_key_value_pairs(facts, as_json=as_json)

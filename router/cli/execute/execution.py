@@ -13,10 +13,10 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Invalid, NotAllowed
-from raylite.policies.sql.splitting import statements as split
-from raylite.policies.sql.tokens import first_word, statement_keyword
+from raylite.policies.sql.splitting import split_sql_statements as split
+from raylite.policies.sql.tokens import first_word, statement_type_keyword
 from raylite.router.cli.execute.result_printer import ResultPrinter
-from raylite.router.cli.printing.progress import step_spinner, transfer_progress_bar
+from raylite.router.cli.printing.progress import show_progress_spinner, transfer_progress_bar
 from raylite.router.cli.session import CliSession
 from raylite.router.client import api
 from raylite.router.client.database import run_sql_file
@@ -64,7 +64,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
             for one in statements:
                 self._run_statement(database.prepare(one))
         elif statements:
-            with step_spinner(f"Running SQL on {self.database_name}"):
+            with show_progress_spinner(f"Running SQL on {self.database_name}"):
                 if is_transaction:
                     results = database.batch(map(database.prepare, statements), timeout=self.timeout)
                 else:
@@ -93,7 +93,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
             self.printer.add_result(result)
         self.printer.statement_count, self.printer.changed_row_count = (
             imported.statement_count,
-            imported.changes,
+            imported.changed_row_count,
         )
         self.printer.finish()
 
@@ -108,13 +108,13 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
 
     def run_time_travel_query(self, sql: str, moment: str) -> None:
         """Run one statement on the database as it was at `moment`, which is a timestamp or bookmark."""
-        with step_spinner(f"Finding an earlier state of {self.database_name}"):
+        with show_progress_spinner(f"Finding an earlier state of {self.database_name}"):
             past = api.connect(self.database_name, region=self.region).at(moment)
         self._run_statement(past.prepare(sql))
         self.printer.finish(past.bookmark)
 
     def _run_statement(self, statement: Statement) -> None:
-        with step_spinner(f"Running SQL on {self.database_name}"):
+        with show_progress_spinner(f"Running SQL on {self.database_name}"):
             start = statement.run if self.printer.output_mode is None else statement.stream
             result = start(timeout=self.timeout)
         self.printer.add_result(result)
@@ -139,7 +139,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
 
 
 def _are_all_reads(statements: Sequence[str]) -> bool:
-    return bool(statements) and all(statement_keyword(one) in _READ_ONLY_KEYWORDS for one in statements)
+    return bool(statements) and all(statement_type_keyword(one) in _READ_ONLY_KEYWORDS for one in statements)
 
 
 def _read_small_sql_file(path: Path) -> str:

@@ -26,7 +26,7 @@ from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
-from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE, retention_days_to_seconds
+from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, retention_days_to_seconds
 from raylite.router.cli.lifecycle import cluster
 from raylite.router.cli.printing.progress import transfer_progress_bar
 from raylite.router.client import api
@@ -76,7 +76,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
         found: list[BackupResult] = []
         with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:
             for name, one in [
-                (REGISTRY_DATABASE, registry_id),
+                (REGISTRY_DATABASE_NAME, registry_id),
                 *((one.name, one.database_id) for one in entries),
             ]:
                 report_progress(Step(f"verifying {name}", len(found), len(entries) + 1))
@@ -88,7 +88,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
                     if is_new
                     else verify_backup(target, one, Path(folder), READ_CONNECTION_EXTENSIONS)
                 )
-                found.append(_backup_result(name, proven, upload_problems.get(one, "")))
+                found.append(_build_backup_result(name, proven, upload_problems.get(one, "")))
     return found
 
 
@@ -115,7 +115,7 @@ async def flush_to_cold_storage(
 
     async def flush(primary: Primary, database_id: str) -> None:
         try:
-            await primary.flush()
+            await primary.flush_to_cold_storage()
         except Error as error:
             failures[database_id] = error.summary
         else:
@@ -132,7 +132,7 @@ async def flush_to_cold_storage(
     return {one: f"the latest writes may be missing from the backup: {why}" for one, why in failures.items()}
 
 
-def _backup_result(name: str, one: BackupVerification, upload_problems: str) -> BackupResult:
+def _build_backup_result(name: str, one: BackupVerification, upload_problems: str) -> BackupResult:
     problem = "; ".join([*one.problems, *([upload_problems] if upload_problems else [])])
     time = format_time_us(one.newest_entry_time_us) if one.newest_entry_time_us else ""
     return BackupResult(name, one.bookmark, time, round(one.database_bytes / 1e6, 1), problem)
@@ -164,4 +164,4 @@ def restore(
                 open_store(own),
                 lambda done, size: report_progress(Step("copying objects", done, size)),
             )
-    return cluster.recover(data_dir, regions, cold, "", wan=wan, retention=retention)
+    return cluster.start_system_from_cold_storage(data_dir, regions, cold, "", wan=wan, retention=retention)

@@ -32,11 +32,11 @@ from raylite.policies import limits
 from raylite.policies.config import check_settings_match_running_config, config_with_overrides
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.rebuilt import RebuiltDatabase, RecoveryReport
-from raylite.policies.regions import DEFAULT_REGIONS, Regions, parse_regions
+from raylite.policies.regions import DEFAULT_SIMULATED_REGIONS, Regions, parse_regions
 from raylite.policies.system import Settings, checked_hibernation_idle_seconds, retention_days_to_seconds
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.printing.progress import step_spinner
+from raylite.router.cli.printing.escaping import escape_control_characters
+from raylite.router.cli.printing.progress import show_progress_spinner
 from raylite.router.client.moments import format_time_us
 
 ResultT = TypeVar("ResultT")
@@ -103,14 +103,14 @@ class _StartOptions(msgspec.Struct, frozen=True):
         """Raise `NotAllowed` if an option of `raylite up` differs from the running system, which would ignore it."""
         check_settings_match_running_config(self.setting_overrides, running.config)
         differs = {
-            "--regions": self.regions and parse_regions(self.regions)[0] != running.virtual,
+            "--regions": self.regions and parse_regions(self.regions)[0] != running.simulated_region_names,
             "--cold": self.cold_storage_location
             and cold_location.absolute_cold_storage_address(self.cold_storage_location)
             != (running.cold or cold_location.COLD_STORAGE_OFF),
             "--hibernate": self.hibernate_seconds is not None
             and self.hibernate_seconds != running.hibernate_seconds,
             "--retention": self.retention_seconds and self.retention_seconds != running.retention_seconds,
-            "--wan": self.simulates_wan_latency and not running.wan,
+            "--wan": self.simulates_wan_latency and not running.simulates_wan_latency,
         }
         if changed := [option for option, is_different in differs.items() if is_different]:
             raise NotAllowed(
@@ -119,7 +119,7 @@ class _StartOptions(msgspec.Struct, frozen=True):
             )
 
 
-def up(
+def start_raylite_system(
     data_dir: Path | None,
     regions: str,
     cold: str,
@@ -141,7 +141,7 @@ def up(
     recorded = find_running_cluster(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
         _report_cold_storage_problems(_check_cluster_matches_options(recorded, options), cold)
-        return _cluster_details(path, recorded, started=False)
+        return _cluster_details_for_display(path, recorded, started=False)
     if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
         config_with_overrides(overrides, DataDirectory(path).read_config())
 
@@ -169,7 +169,7 @@ def up(
 
     _, (is_new, problems) = _start_cluster(path, regions, "Starting raylite", start)
     _report_cold_storage_problems(problems, cold)
-    return _cluster_details(path, system.read_cluster_file(path), started=is_new)
+    return _cluster_details_for_display(path, system.read_cluster_file(path), started=is_new)
 
 
 def _report_cold_storage_problems(problems: list[str], given: str) -> None:
@@ -182,7 +182,7 @@ def _report_cold_storage_problems(problems: list[str], given: str) -> None:
     )
     if given:
         raise Error(text)
-    output.print_note(escape(f"Warning: {text}"))
+    output.print_note(escape_control_characters(f"Warning: {text}"))
 
 
 def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions) -> list[str]:
@@ -195,7 +195,7 @@ def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions)
         NotAllowed: The cluster has other settings.
     """
     try:
-        system.join(cluster)
+        system.connect_to_recorded_cluster(cluster)
         settings = system.running_system_settings()
         if settings is not None:
             options.check_matches_running_system(settings)
@@ -210,7 +210,9 @@ def _check_cluster_matches_options(cluster: ClusterFile, options: _StartOptions)
     return []
 
 
-def _cluster_details(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str, object]:
+def _cluster_details_for_display(
+    path: Path, found: ClusterFile | None, *, started: bool
+) -> dict[str, object]:
     """Return the cluster details that `raylite up` prints."""
     assert found is not None, "it was recorded"
     facts: dict[str, object] = {"address": found.address, "data": str(path), "started": started}
@@ -219,7 +221,7 @@ def _cluster_details(path: Path, found: ClusterFile | None, *, started: bool) ->
     return facts
 
 
-def recover(
+def start_system_from_cold_storage(
     data_dir: Path | None, regions: str, cold: str, discarded: str, *, wan: bool, retention: float = 0.0
 ) -> RecoveredSystem:
     """Start a raylite system as `raylite up` does, but rebuild its databases from cold storage alone.
@@ -263,11 +265,11 @@ def recover(
     )
 
 
-def down(data_dir: Path | None) -> dict[str, object]:
-    """Upload all acknowledged writes to cold storage, then stop only the processes that `up` started.
+def stop_raylite_system(data_dir: Path | None) -> dict[str, object]:
+    """Upload all acknowledged writes to cold storage, then stop only the processes that `start_raylite_system` started.
 
-    A Ray cluster that `up` only joined keeps running, and so do raylite's actors in it. Return the data
-    directory, the ids of the stopped processes and the upload's outcome, for printing.
+    A Ray cluster that `start_raylite_system` only joined keeps running, and so do raylite's actors in it. Return the
+    data directory, the ids of the stopped processes and the upload's outcome, for printing.
 
     Raises:
         Error: The upload failed. The processes were stopped all the same.
@@ -275,7 +277,7 @@ def down(data_dir: Path | None) -> dict[str, object]:
     """
     path = data_directory(data_dir)
     recorded = system.read_cluster_file(path)
-    with step_spinner("Stopping raylite") as step, ExitStack() as cleanup:
+    with show_progress_spinner("Stopping raylite") as step, ExitStack() as cleanup:
         if recorded is not None and not recorded.pids:
             directory = DataDirectory(path)
             directory.lock()
@@ -327,8 +329,8 @@ def _start_cluster(
     started is stopped. If that cleanup does not run, the next start stops the leftover processes.
     """
     existing = os.environ.get("RAY_ADDRESS")
-    names, region_locations = parse_regions(regions.split(",") if regions else DEFAULT_REGIONS)
-    with _defer_python_warnings(), step_spinner(what) as step, ExitStack() as undo:
+    names, region_locations = parse_regions(regions.split(",") if regions else DEFAULT_SIMULATED_REGIONS)
+    with _defer_python_warnings(), show_progress_spinner(what) as step, ExitStack() as undo:
 
         def enter() -> ClusterFile:
             _stop_leftover_processes(path)
@@ -339,7 +341,7 @@ def _start_cluster(
             DataDirectory(
                 path
             ).wait_until_journals_unlocked()  # a cluster that holds them keeps its cluster.json
-            found = start_head(path)
+            found = start_ray_head_node(path)
             undo.callback(_stop_head_and_remove_cluster_file, path, found)
             system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
             return found
@@ -364,7 +366,7 @@ def _defer_python_warnings() -> Iterator[None]:
             yield
         finally:
             for one in caught:
-                output.print_note(escape(f"Warning: {one.message}"))
+                output.print_note(escape_control_characters(f"Warning: {one.message}"))
 
 
 def _stop_leftover_processes(path: Path) -> None:
@@ -373,12 +375,12 @@ def _stop_leftover_processes(path: Path) -> None:
     if recorded is None:
         return
     if not recorded.starting and set(recorded.pids).intersection(recorded.live_processes()):
-        recorded.check_stopped(path)
-    stop_head(recorded)
+        recorded.raise_if_processes_remain(path)
+    stop_ray_head_node(recorded)
 
 
 def _stop_head_and_remove_cluster_file(path: Path, cluster: ClusterFile) -> list[int]:
-    ended = stop_head(cluster)
+    ended = stop_ray_head_node(cluster)
     system.remove_cluster_file(path, cluster)
     return ended
 
@@ -395,7 +397,7 @@ def _run_while_connected_to_ray(
     directory.lock()
     try:
         found = enter()
-        system.join(found)
+        system.connect_to_recorded_cluster(found)
         done = work(directory)
         address = nodes.address()
         system.write_cluster_file(path, msgspec.structs.replace(found, address=address))
@@ -415,7 +417,7 @@ _LONGEST_RAY_SOCKET_SUBPATH_BYTES = 87
 """The length of Ray's longest socket path within the temporary directory: `raylite-*/session_*/sockets/NAME`."""
 
 
-def start_head(data_dir: Path) -> ClusterFile:
+def start_ray_head_node(data_dir: Path) -> ClusterFile:
     """Run `ray start --head --block` in a new process session. Raise `Unreachable` if the head node does not start.
 
     The node gets its own temporary directory, token and free ports, so it does not disturb other Ray clusters here.
@@ -425,7 +427,7 @@ def start_head(data_dir: Path) -> ClusterFile:
     temp_dir = tempfile.mkdtemp(
         prefix=RAY_TEMP_DIR_PREFIX, dir=socket_temp_directory(_LONGEST_RAY_SOCKET_SUBPATH_BYTES)
     )
-    ports = free_ports(7, host)
+    ports = find_free_ports(7, host)
     command = [
         *ray_node.RAY_COMMAND, "start", "--head", "--block",
         f"--node-ip-address={host}", f"--port={ports[0]}", f"--dashboard-port={ports[1]}",
@@ -451,14 +453,14 @@ def start_head(data_dir: Path) -> ClusterFile:
         address, token, (process.pid,), temp_dir, dashboard=dashboard, python_prefix=sys.prefix
     )
     with ExitStack() as undo:
-        undo.callback(stop_head, cluster)
+        undo.callback(stop_ray_head_node, cluster)
         _wait_for_head_start(process, temp_dir, data_dir / "ray.log")
         undo.pop_all()
     return cluster
 
 
-def stop_head(cluster: ClusterFile) -> list[int]:
-    """Stop the processes that `start_head` started and their descendants, and return their process ids.
+def stop_ray_head_node(cluster: ClusterFile) -> list[int]:
+    """Stop the processes that `start_ray_head_node` started and their descendants, and return their process ids.
 
     Their temporary directory is removed once no process uses it.
     """
@@ -494,7 +496,7 @@ def remove_unused_temp_dir(temp_dir: str, seconds: float = 0.0) -> None:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def free_ports(count: int, host: str = ray_node.LOOPBACK_IP) -> list[int]:
+def find_free_ports(count: int, host: str = ray_node.LOOPBACK_IP) -> list[int]:
     """Return `count` distinct ports that are free on both `host` and loopback.
 
     Ray binds some of the ports only seconds later. They are therefore not ephemeral ports, which the kernel could

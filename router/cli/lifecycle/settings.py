@@ -12,7 +12,9 @@ _BYTES_PER_UNIT = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 _BYTE_SIZE_PATTERN = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_BYTES_PER_UNIT)})")
 
 
-def parse_overrides(assignments: Iterable[str], placement: str | None = None) -> dict[str, float | str]:
+def parse_setting_overrides(
+    assignments: Iterable[str], placement: str | None = None
+) -> dict[str, float | str]:
     """Return the settings that `--set NAME=VALUE` and `--placement` give, by setting name.
 
     If `--set` names a setting several times, the last value wins.

@@ -32,7 +32,7 @@ from raylite.policies.errors import (
     ParameterError,
     StatementError,
 )
-from raylite.policies.query import InternalSqlText
+from raylite.policies.query import RayliteGeneratedSql
 from raylite.policies.sql.splitting import read_sql_file_statements
 from raylite.policies.sql.tokens import first_word, is_empty_sql
 from raylite.router.client.database import AsyncDatabase
@@ -59,7 +59,7 @@ _CREATE_CHECKSUMS_TABLE_SQL: Final = (
     f'CREATE TABLE IF NOT EXISTS "{CHECKSUMS_TABLE}"'
     "(name TEXT PRIMARY KEY, migration_id INTEGER NOT NULL, sha256 TEXT NOT NULL) WITHOUT ROWID;"
 )
-_READ_CHECKSUMS_SQL: Final = InternalSqlText(
+_READ_CHECKSUMS_SQL: Final = RayliteGeneratedSql(
     f'SELECT c.name, c.sha256 FROM "{CHECKSUMS_TABLE}" c JOIN "{MIGRATIONS_TABLE}" m '
     "ON m.rowid = c.migration_id AND m.name = c.name"
 )
@@ -84,14 +84,14 @@ class Migration(NamedTuple):
     Attributes:
         batch_statements: The statements of a staged migration, or () if it must run as a file import.
         checksum: The checksum of the text, or "" if the file was not read.
-        is_blank: Whether the original file has no statements. It is set only for a staged migration.
+        has_no_statements: Whether the original file has no statements. It is set only for a staged migration.
     """
 
     name: str
     path: Path
     batch_statements: tuple[str, ...] = ()
     checksum: str = ""
-    is_blank: bool = False
+    has_no_statements: bool = False
 
 
 def create_migration_file(folder: Path, message: str, now: datetime) -> Path:
@@ -208,7 +208,7 @@ def changed_file_warning(name: str, databases: str) -> str:
     )
 
 
-async def apply(
+async def apply_migration(
     database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
 ) -> bool:
     """Apply a migration in one transaction. Return True, or False if another client applied it first.
@@ -270,10 +270,10 @@ async def apply_staged_migration(
 
     If possible, send it as a batch, which takes one round trip where a file import takes four. A failed
     batch is retried as an import, which has a longer timeout and reports the line of an error. The unique
-    index of the migrations table lets only one attempt take effect. See `apply` for the result and errors.
+    index of the migrations table lets only one attempt take effect. See `apply_migration` for the result and errors.
     """
     if (
-        migration.is_blank
+        migration.has_no_statements
     ):  # not checked by `stage_migration_files`, because a blank file that is already applied does no harm
         raise ParameterError(
             f"the migration {migration.name!r} has no SQL statements",
@@ -314,7 +314,7 @@ async def _apply_through_sql_file_import(
 async def _fetch_applied_names(database: AsyncDatabase) -> frozenset[str]:
     """Read the names of the applied migrations from the database's primary."""
     try:
-        rows = await database.prepare(InternalSqlText(f'SELECT name FROM "{MIGRATIONS_TABLE}"')).raw()
+        rows = await database.prepare(RayliteGeneratedSql(f'SELECT name FROM "{MIGRATIONS_TABLE}"')).raw()
     except StatementError as error:
         if f"no such table: {MIGRATIONS_TABLE}" not in error.message:
             raise
@@ -399,8 +399,8 @@ def _write_copy_with_bookkeeping_sql(migration: Migration, target: Path) -> Migr
     )
     with translate_temp_file_os_errors(target):
         target.write_bytes(record.encode() + text)
-    is_blank = is_empty_sql(text.decode(errors="replace"))
-    return Migration(migration.name, target, checksum=checksum, is_blank=is_blank)
+    has_no_statements = is_empty_sql(text.decode(errors="replace"))
+    return Migration(migration.name, target, checksum=checksum, has_no_statements=has_no_statements)
 
 
 def _normalized_sql_checksum(text: bytes) -> str:

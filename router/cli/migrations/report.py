@@ -40,7 +40,7 @@ def run_rollout_and_report(pattern: str, folder: Path, parallel: int, *, apply: 
             )
     _warn_of_changed_files(outcomes)
     if as_json:
-        output.print_fields(_json_report(outcomes, apply=apply), as_json=True)
+        output.print_key_value_pairs(_build_json_report(outcomes, apply=apply), as_json=True)
     else:
         _print_summary(outcomes, apply=apply)
     if any(one.error for one in outcomes):
@@ -130,7 +130,7 @@ def _print_summary(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> None
     )
 
 
-def _json_report(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> dict[str, object]:
+def _build_json_report(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> dict[str, object]:
     return {
         "applied" if apply else "pending": {
             one.database: one.applied_migrations if apply else one.pending_migrations

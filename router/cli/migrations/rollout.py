@@ -12,7 +12,11 @@ from functools import partial
 
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error
-from raylite.router.admin.matching import map_databases_concurrently, matching_databases, with_retries
+from raylite.router.admin.matching import (
+    iterate_databases_matching_glob,
+    map_databases_concurrently,
+    with_retries,
+)
 from raylite.router.cli.migrations import migrations
 from raylite.router.cli.migrations.migrations import Migration
 from raylite.router.client import api
@@ -50,7 +54,9 @@ def roll_out_migrations(
     Without `apply`, only find the pending migrations.
     """
     return map_databases_concurrently(
-        matching_databases(pattern), partial(_migrate_database, staged=staged, apply=apply), parallel
+        iterate_databases_matching_glob(pattern),
+        partial(_migrate_database, staged=staged, apply=apply),
+        parallel,
     )
 
 

@@ -13,7 +13,7 @@ _NON_NEWLINE_CONTROL_CHAR_REGEX: Final = re.compile(rf"[\x00-\x09\x0b-\x1f{_TERM
 _JSON_CONTROL_CHAR_REGEX: Final = re.compile(f"[{_TERMINAL_UNSAFE_CHAR_RANGES}]")
 
 
-def escape(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     """Return a value or name on one line, with control characters written as in a Python string."""
     return _CONTROL_CHAR_REGEX.sub(_backslash_escape, text)
 

@@ -10,7 +10,11 @@ import msgspec
 from rich.text import Text
 
 from raylite.policies.errors import Error
-from raylite.router.cli.printing.escaping import escape, escape_json_for_terminal, escape_keeping_newlines
+from raylite.router.cli.printing.escaping import (
+    escape_control_characters,
+    escape_json_for_terminal,
+    escape_keeping_newlines,
+)
 from raylite.router.cli.printing.progress import console, stderr_console
 from raylite.router.cli.printing.rendering import print_query_result
 from raylite.router.client.moments import describe_point_in_time, parse_bookmark_or_none
@@ -49,14 +53,15 @@ def print_time_argument_as_utc(moment: str | None) -> None:
         print_note(f"Using the time {describe_point_in_time(moment)} (UTC).")
 
 
-def print_fields(facts: dict[str, object], *, as_json: bool) -> None:
+def print_key_value_pairs(facts: dict[str, object], *, as_json: bool) -> None:
     """Print named values, one on each line or as a JSON object."""
     if as_json:
         print_json(facts)
         return
     for name, value in facts.items():
         console.print(
-            f"{label_for_json_key(name)}: {escape(format_value_for_display(value))}", soft_wrap=True
+            f"{label_for_json_key(name)}: {escape_control_characters(format_value_for_display(value))}",
+            soft_wrap=True,
         )
 
 
@@ -85,7 +90,7 @@ def print_list_with_heading(what: str, found: Sequence[str], *, as_json: bool) -
         return
     console.print(f"{label_for_json_key(what)}: {'' if found else 'none'}")
     for one in found:
-        console.print(f"  {escape(one)}")
+        console.print(f"  {escape_control_characters(one)}")
 
 
 def print_table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "") -> None:

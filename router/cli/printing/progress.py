@@ -20,7 +20,7 @@ from rich.progress import (
     TimeElapsedColumn,
 )
 
-from raylite.router.cli.printing.escaping import escape, escape_keeping_newlines
+from raylite.router.cli.printing.escaping import escape_control_characters, escape_keeping_newlines
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -53,7 +53,7 @@ stderr_console: Final = _PlainTextConsole(stderr=True)
 
 
 @contextmanager
-def step_spinner(title: str) -> Generator[Callable[[str], None]]:
+def show_progress_spinner(title: str) -> Generator[Callable[[str], None]]:
     """Show a spinner with `title` and the elapsed time while the `with` block runs.
 
     Yield a function that takes a description of the current step, and shows it after the title.
@@ -62,8 +62,8 @@ def step_spinner(title: str) -> Generator[Callable[[str], None]]:
     with Progress(
         *columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal
     ) as progress:
-        task = progress.add_task(escape(title), total=None)
-        yield lambda step: progress.update(task, description=escape(f"{title}: {step}"))
+        task = progress.add_task(escape_control_characters(title), total=None)
+        yield lambda step: progress.update(task, description=escape_control_characters(f"{title}: {step}"))
 
 
 @contextmanager
@@ -82,10 +82,10 @@ def transfer_progress_bar(title: str) -> Generator[Callable[[Step], None]]:
     with Progress(
         *columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal
     ) as progress:
-        task = progress.add_task(escape(title), total=None)
+        task = progress.add_task(escape_control_characters(title), total=None)
 
         def report_progress(step: Step) -> None:
-            name = escape(f"{title}: {step.name}")
+            name = escape_control_characters(f"{title}: {step.name}")
             progress.update(task, description=name, completed=step.done, total=step.total or None)
 
         yield report_progress

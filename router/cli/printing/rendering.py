@@ -19,7 +19,7 @@ from typing import IO, Final
 from rich.cells import cell_len
 
 from raylite.policies.query import Value
-from raylite.router.cli.printing.escaping import escape, escape_json_for_terminal
+from raylite.router.cli.printing.escaping import escape_control_characters, escape_json_for_terminal
 
 Row = Sequence[Value]
 
@@ -48,13 +48,13 @@ class _RenderOptions:
 
     def format_cells(self, row: Row) -> list[str]:
         if self.null_text is None:
-            return [display_value(value) for value in row]
-        return [self.null_text if value is None else display_value(value) for value in row]
+            return [format_sqlite_value_for_terminal(value) for value in row]
+        return [self.null_text if value is None else format_sqlite_value_for_terminal(value) for value in row]
 
     def format_delimited_field(self, value: Value) -> str:
         if isinstance(value, str):
-            return value if self.terminal_width is None else escape(value)
-        return (self.null_text or "") if value is None else display_value(value)
+            return value if self.terminal_width is None else escape_control_characters(value)
+        return (self.null_text or "") if value is None else format_sqlite_value_for_terminal(value)
 
 
 def print_query_result(
@@ -106,17 +106,17 @@ def print_query_result(
     return count
 
 
-def display_value(value: Value) -> str:
+def format_sqlite_value_for_terminal(value: Value) -> str:
     """Format a SQLite value as one line of text for display. The text "NULL" is quoted to distinguish it from NULL."""
     if isinstance(value, str):
-        return f"'{_NULL_TEXT}'" if value == _NULL_TEXT else escape(value)
+        return f"'{_NULL_TEXT}'" if value == _NULL_TEXT else escape_control_characters(value)
     if value is None:
         return _NULL_TEXT
     return f"X'{value.hex().upper()}'" if isinstance(value, bytes) else str(value)
 
 
 def _render_table(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
-    names = [escape(name) for name in layout.columns]
+    names = [escape_control_characters(name) for name in layout.columns]
     sample = _sample_rows_for_widths(rows)
     texts = [layout.format_cells(row) for row in sample]
     measured = [names, *texts] if layout.shows_headers or not texts else texts
@@ -205,7 +205,7 @@ def _display_width(text: str) -> int:
 
 
 def _render_line_mode(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
-    names = [escape(name) for name in layout.columns]
+    names = [escape_control_characters(name) for name in layout.columns]
     widest = min(max(map(_display_width, names)), _MAX_PADDED_COLUMN_WIDTH)
     labels = [" " * (widest - _display_width(name)) + name for name in names]
     for index, row in enumerate(rows):
@@ -231,7 +231,7 @@ def _render_markdown(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[st
             + " |"
         )
 
-    yield line(map(escape, layout.columns))
+    yield line(map(escape_control_characters, layout.columns))
     yield line("---" for _ in layout.columns)
     for row in rows:
         yield line(layout.format_cells(row))

@@ -13,10 +13,10 @@ from prompt_toolkit.document import Document
 
 from raylite.policies.errors import Error
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
-from raylite.policies.query import InternalSqlText
+from raylite.policies.query import RayliteGeneratedSql
 from raylite.policies.sql.tokens import Token, TokenKind, quote_identifier, tokens
-from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.shell.dot_commands import COMMANDS, ArgumentKind, find_command
+from raylite.router.cli.printing.escaping import escape_control_characters
+from raylite.router.cli.shell.dot_commands import DOT_COMMANDS_BY_NAME, ArgumentCompletionKind, find_command
 from raylite.router.client.sync import Database
 
 COMPLETION_QUERY_TIMEOUT_SECONDS: Final = 5.0
@@ -63,7 +63,7 @@ class ShellCompleter(Completer):
     def _complete_dot_command(self, line: str, event: CompleteEvent) -> Iterator[Completion]:
         name, *arguments = re.split(r"\s+", line)
         if not arguments:
-            for command in COMMANDS.values():
+            for command in DOT_COMMANDS_BY_NAME.values():
                 if command.name.startswith(name):
                     yield Completion(command.name, -len(name), display_meta=command.summary)
             return
@@ -73,9 +73,9 @@ class ShellCompleter(Completer):
             return
         word, position = arguments[-1], sum(not one.startswith("--") for one in arguments[:-1])
         operand = operands[position] if position < len(operands) else ()
-        if operand is ArgumentKind.FILE:
+        if operand is ArgumentCompletionKind.FILE:
             yield from PathCompleter(expanduser=True).get_completions(Document(word), event)
-        elif operand is ArgumentKind.TABLE:
+        elif operand is ArgumentCompletionKind.TABLE:
             yield from _complete_identifiers(
                 self._fetch_completion_names(_TABLE_AND_VIEW_NAMES_SQL), word, "table"
             )
@@ -127,7 +127,7 @@ class ShellCompleter(Completer):
         try:
             statement = (
                 self._get_database()
-                .prepare(InternalSqlText(f"{sql} LIMIT {MAX_COMPLETION_NAMES}"))
+                .prepare(RayliteGeneratedSql(f"{sql} LIMIT {MAX_COMPLETION_NAMES}"))
                 .bind(*parameters)
             )
             return [str(name) for (name,) in statement.raw(timeout=COMPLETION_QUERY_TIMEOUT_SECONDS)]
@@ -167,7 +167,12 @@ def _complete_identifiers(names: Iterable[str], word: str, kind: str) -> Iterato
     prefix = _unquote_name(word).lower()
     for name in names:
         if name.lower().startswith(prefix):
-            yield Completion(_quoted_if_needed(name), -len(word), display=escape(name), display_meta=kind)
+            yield Completion(
+                _quoted_if_needed(name),
+                -len(word),
+                display=escape_control_characters(name),
+                display_meta=kind,
+            )
 
 
 def _complete_keywords(keywords: Iterable[str], word: str) -> Iterator[Completion]:

@@ -9,9 +9,9 @@ from typing import Final, cast
 
 from raylite.actors.platform.machine import boottime
 from raylite.policies.errors import ConstraintError, Error, StatementError, TransactionLost
-from raylite.policies.query import Answer, InternalSqlText, Value, error_from_failure
+from raylite.policies.query import Answer, RayliteGeneratedSql, Value, error_from_failure
 from raylite.policies.session import ALWAYS_PRIMARY
-from raylite.policies.sql.tokens import statement_keyword
+from raylite.policies.sql.tokens import statement_type_keyword
 from raylite.router.client.sync import Database
 from raylite.router.dbapi import errors as dbapi_errors
 from raylite.router.dbapi.connection import Connection, Cursor
@@ -60,7 +60,7 @@ class ShellConnection:
         self._connection = Connection(session, isolation_level=None)
         self.transaction_lost_error: TransactionLost | None = None
         self._transaction_started_at: float | None = None
-        self._idle_since = 0.0
+        self._transaction_idle_since = 0.0
         self._interrupted_statement_outcome = InterruptOutcome.CANCELLED
 
     @property
@@ -81,7 +81,7 @@ class ShellConnection:
     def seconds_until_automatic_rollback(self) -> float:
         """The time until the primary rolls the open transaction back, if no further statement runs."""
         config = self._session_query_executor.config
-        idle_until = self._idle_since + config.transaction_idle_seconds
+        idle_until = self._transaction_idle_since + config.transaction_idle_seconds
         return (
             min(idle_until, (self._transaction_started_at or 0.0) + config.transaction_seconds) - boottime()
         )
@@ -103,7 +103,7 @@ class ShellConnection:
 
         DB-API errors from running the statement or fetching its rows are converted to `raylite.Error`.
         """
-        keyword = statement_keyword(sql)
+        keyword = statement_type_keyword(sql)
         if (lost := self.transaction_lost_error) is not None and keyword != "ROLLBACK":
             if keyword in ("COMMIT", "END"):
                 self.roll_back()
@@ -139,7 +139,7 @@ class ShellConnection:
 
     def fetch_rows(self, sql: str, *parameters: Value) -> list[tuple[Value, ...]]:
         """Run a query that the shell itself needs, such as the one for `.tables`, and return all its rows."""
-        with self.execute(InternalSqlText(sql), parameters) as cursor:
+        with self.execute(RayliteGeneratedSql(sql), parameters) as cursor:
             return cursor.fetchall()
 
     @contextmanager
@@ -197,8 +197,8 @@ class ShellConnection:
         self._update_transaction_state()
 
     def _update_transaction_state(self) -> None:
-        self._idle_since = boottime()
+        self._transaction_idle_since = boottime()
         if not self._connection.in_transaction:
             self._transaction_started_at = self.transaction_lost_error = None
         elif self._transaction_started_at is None:
-            self._transaction_started_at = self._idle_since
+            self._transaction_started_at = self._transaction_idle_since

@@ -21,8 +21,8 @@ from rich.cells import cell_len
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
-from raylite.policies.sql.tokens import statement_end
-from raylite.router.cli.printing.escaping import escape
+from raylite.policies.sql.tokens import find_statement_end_offset
+from raylite.router.cli.printing.escaping import escape_control_characters
 from raylite.router.cli.printing.progress import transfer_progress_bar
 from raylite.router.cli.printing.rendering import OUTPUT_MODES
 from raylite.router.cli.printing.wording import count_with_noun
@@ -46,7 +46,7 @@ _OUTPUT_MODE_ALIASES: Final = {
     "columns": "table",
     "tabs": "tsv",
 }
-_EXCLUDE_INTERNAL_OBJECTS_SQL: Final = (
+_USER_SCHEMA_OBJECTS_FILTER_SQL: Final = (
     f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {EXCLUDE_VECTOR_OBJECTS_SQL}"
 )
 
@@ -55,7 +55,7 @@ class ShellState(Protocol):
     """The shell's state, which dot commands read and change. `ShellInterpreter` describes the attributes."""
 
     connection: ShellConnection
-    output: printer.Printer
+    output: printer.ShellResultPrinter
     exit_status: int
     has_quit: bool
     stops_on_error: bool
@@ -67,7 +67,7 @@ class ShellState(Protocol):
         ...
 
 
-class ArgumentKind(enum.Enum):
+class ArgumentCompletionKind(enum.Enum):
     """The kind of a dot command's argument, which decides what Tab offers as completions."""
 
     FILE = enum.auto()
@@ -86,7 +86,7 @@ class DotCommand:
     name: str
     usage: str
     function: Callable[..., None]
-    argument_completions: Sequence[ArgumentKind | Sequence[str]]
+    argument_completions: Sequence[ArgumentCompletionKind | Sequence[str]]
 
     @property
     def description(self) -> str:
@@ -99,20 +99,24 @@ class DotCommand:
         return self.description.partition("\n")[0]
 
 
-COMMANDS: Final[dict[str, DotCommand]] = {}
+DOT_COMMANDS_BY_NAME: Final[dict[str, DotCommand]] = {}
 _COMMAND_ALIASES: Final = {".exit": ".quit", ".indices": ".indexes", ".save": ".backup", ".h": ".help"}
 
 
 def find_command(name: str) -> DotCommand:
     """Return the command with this name or unique prefix. Raise `ParameterError` if there is none."""
-    if found := COMMANDS.get(_COMMAND_ALIASES.get(name, name)):
+    if found := DOT_COMMANDS_BY_NAME.get(_COMMAND_ALIASES.get(name, name)):
         return found
     matches = sorted(
-        {_COMMAND_ALIASES.get(one, one) for one in (*COMMANDS, *_COMMAND_ALIASES) if one.startswith(name)}
+        {
+            _COMMAND_ALIASES.get(one, one)
+            for one in (*DOT_COMMANDS_BY_NAME, *_COMMAND_ALIASES)
+            if one.startswith(name)
+        }
     )
     if len(matches) == 1:
-        return COMMANDS[matches[0]]
-    similar = matches if name != "." and matches else get_close_matches(name, COMMANDS, 1, 0.7)
+        return DOT_COMMANDS_BY_NAME[matches[0]]
+    similar = matches if name != "." and matches else get_close_matches(name, DOT_COMMANDS_BY_NAME, 1, 0.7)
     advice = f"Did you mean {' or '.join(similar)}?" if similar else "Enter .help for a list of commands."
     raise ParameterError(f"unknown command {name}", advice)
 
@@ -129,29 +133,29 @@ def run(shell: ShellState, line: str) -> None:
             raise TypeError
         inspect.signature(command.function).bind(shell, *arguments)
     except TypeError:
-        raise _usage_error(command.name) from None
+        raise _make_usage_error(command.name) from None
     command.function(shell, *arguments)
 
 
 def _register_command(
-    usage: str, *operands: ArgumentKind | Sequence[str]
+    usage: str, *operands: ArgumentCompletionKind | Sequence[str]
 ) -> Callable[[CommandFunctionT], CommandFunctionT]:
     def register(function: CommandFunctionT) -> CommandFunctionT:
         name = usage.split(maxsplit=1)[0]
-        COMMANDS[name] = DotCommand(name, usage, function, operands)
+        DOT_COMMANDS_BY_NAME[name] = DotCommand(name, usage, function, operands)
         return function
 
     return register
 
 
-def _usage_error(name: str) -> ParameterError:
-    return ParameterError(f"invalid arguments for {name}", f"Usage: {COMMANDS[name].usage}")
+def _make_usage_error(name: str) -> ParameterError:
+    return ParameterError(f"invalid arguments for {name}", f"Usage: {DOT_COMMANDS_BY_NAME[name].usage}")
 
 
 # The schema
 
 
-@_register_command(".tables [PATTERN]", ArgumentKind.TABLE)
+@_register_command(".tables [PATTERN]", ArgumentCompletionKind.TABLE)
 def _list_tables(shell: ShellState, pattern: str = "%") -> None:
     """List the tables and views.
 
@@ -159,30 +163,30 @@ def _list_tables(shell: ShellState, pattern: str = "%") -> None:
     """
     sql = (
         "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND "
-        f"{_EXCLUDE_INTERNAL_OBJECTS_SQL} AND name LIKE ?"
+        f"{_USER_SCHEMA_OBJECTS_FILTER_SQL} AND name LIKE ?"
     )
     _print_names_in_columns(
         shell, [str(name) for (name,) in shell.connection.fetch_rows(f"{sql} ORDER BY name", pattern)]
     )
 
 
-@_register_command(".schema [PATTERN]", ArgumentKind.TABLE)
+@_register_command(".schema [PATTERN]", ArgumentCompletionKind.TABLE)
 def _show_schema(shell: ShellState, pattern: str = "%") -> None:
     """Show the CREATE statements.
 
     PATTERN is a LIKE pattern. A table is shown with its indexes and triggers.
     """
     sql = (
-        f"SELECT sql FROM sqlite_schema WHERE {_EXCLUDE_INTERNAL_OBJECTS_SQL} AND "
+        f"SELECT sql FROM sqlite_schema WHERE {_USER_SCHEMA_OBJECTS_FILTER_SQL} AND "
         "(tbl_name LIKE ?1 OR name LIKE ?1) ORDER BY rowid"
     )
     for text in [str(row[0]) for row in shell.connection.fetch_rows(sql, pattern)]:
         # The stored text of a view can end in a comment, which would hide the semicolon.
         ended = (f"{text}{end}" for end in (";", "\n;", "*/;"))
-        shell.output.print_text(f"{next((one for one in ended if statement_end(one)), text)}\n")
+        shell.output.print_text(f"{next((one for one in ended if find_statement_end_offset(one)), text)}\n")
 
 
-@_register_command(".indexes [PATTERN]", ArgumentKind.TABLE)
+@_register_command(".indexes [PATTERN]", ArgumentCompletionKind.TABLE)
 def _list_indexes(shell: ShellState, pattern: str = "%") -> None:
     """List the indexes.
 
@@ -212,7 +216,7 @@ def _open_database(shell: ShellState, name: str) -> None:
 
 def _print_names_in_columns(shell: ShellState, names: Sequence[str]) -> None:
     """Print names in columns for a terminal, and one on each line otherwise."""
-    shown = [escape(name) for name in names]
+    shown = [escape_control_characters(name) for name in names]
     width = max(map(cell_len, shown), default=0) + 2
     columns = max(1, _OUTPUT_WRAP_WIDTH // width) if shell.output.is_terminal else 1
     height = max(1, -(-len(shown) // columns))
@@ -224,7 +228,7 @@ def _print_names_in_columns(shell: ShellState, names: Sequence[str]) -> None:
 # Files
 
 
-@_register_command(".read FILE", ArgumentKind.FILE)
+@_register_command(".read FILE", ArgumentCompletionKind.FILE)
 def _run_script_file(shell: ShellState, file: str) -> None:
     """Run the SQL and dot commands in a file.
 
@@ -234,7 +238,7 @@ def _run_script_file(shell: ShellState, file: str) -> None:
     shell.run_script(read_lines(io.BytesIO(script)), file)
 
 
-@_register_command(".import FILE [TABLE]", ArgumentKind.FILE, ArgumentKind.TABLE)
+@_register_command(".import FILE [TABLE]", ArgumentCompletionKind.FILE, ArgumentCompletionKind.TABLE)
 def _import_file(shell: ShellState, *arguments: str) -> None:
     """Import a dump, or load a data file into TABLE.
 
@@ -247,7 +251,7 @@ def _import_file(shell: ShellState, *arguments: str) -> None:
     operands = [one for one in arguments if one not in ("--csv", "--no-header")]
     has_options = len(operands) < len(arguments)
     if len(operands) not in ((2,) if has_options else (1, 2)) or any(one.startswith("-") for one in operands):
-        raise _usage_error(".import")
+        raise _make_usage_error(".import")
     database, path = _database_or_raise_if_in_transaction(shell, ".import"), _parse_file_path(operands[0])
     notes: Sequence[str] = ()
     with (
@@ -263,12 +267,12 @@ def _import_file(shell: ShellState, *arguments: str) -> None:
             loaded = database.load(operands[1], path, kind=kind, header=header, progress=progress)
             notes, done = loaded.notes, f"{count_with_noun(loaded.rows, 'row')} loaded into {loaded.table}"
     for remark in notes:
-        printer.warn(remark)
+        printer.print_warning(remark)
     if shell.shows_row_counts:
         printer.print_note(f"({done})")
 
 
-@_register_command(".dump [TABLE]...", ArgumentKind.TABLE)
+@_register_command(".dump [TABLE]...", ArgumentCompletionKind.TABLE)
 def _dump_sql(shell: ShellState, *tables: str) -> None:
     """Print the database or some tables as SQL."""
     database = _database_or_raise_if_in_transaction(shell, ".dump")
@@ -281,7 +285,7 @@ def _dump_sql(shell: ShellState, *tables: str) -> None:
                 shell.output.print_text("".join(lines))
 
 
-@_register_command(".backup FILE", ArgumentKind.FILE)
+@_register_command(".backup FILE", ArgumentCompletionKind.FILE)
 def _save_sqlite_file(shell: ShellState, file: str) -> None:
     """Save the database as a SQLite file."""
     database = _database_or_raise_if_in_transaction(shell, ".backup")
@@ -289,7 +293,7 @@ def _save_sqlite_file(shell: ShellState, file: str) -> None:
         database.export(_parse_file_path(file), kind="sqlite", progress=progress)
 
 
-@_register_command(".output [FILE]", ArgumentKind.FILE)
+@_register_command(".output [FILE]", ArgumentCompletionKind.FILE)
 def _redirect_output(shell: ShellState, file: str = "stdout") -> None:
     """Write results to a file, or stop doing so.
 
@@ -298,7 +302,7 @@ def _redirect_output(shell: ShellState, file: str = "stdout") -> None:
     shell.output.redirect_output(None if file == "stdout" else _parse_file_path(file))
 
 
-@_register_command(".once FILE", ArgumentKind.FILE)
+@_register_command(".once FILE", ArgumentCompletionKind.FILE)
 def _redirect_next_result(shell: ShellState, file: str) -> None:
     """Write the next result to a file.
 
@@ -377,7 +381,7 @@ def _set_statement_timeout(shell: ShellState, milliseconds: str) -> None:
     The limit covers both waiting and running. It is at least one second, and at most the setting max_query_seconds.
     """
     if not milliseconds.isdecimal():
-        raise _usage_error(".timeout")
+        raise _make_usage_error(".timeout")
     shell.connection.statement_timeout_seconds = float(milliseconds) / 1000
 
 
@@ -389,7 +393,7 @@ def _set_stop_on_error(shell: ShellState, switch: str) -> None:
 
 def _parse_on_off(switch: str, name: str) -> bool:
     if switch.lower() not in (*_WORDS_MEANING_ON, *_WORDS_MEANING_OFF):
-        raise _usage_error(name)
+        raise _make_usage_error(name)
     return switch.lower() in _WORDS_MEANING_ON
 
 
@@ -406,8 +410,8 @@ def _print_text(shell: ShellState, *words: str) -> None:
 def _show_help(shell: ShellState, name: str = "") -> None:
     """List the commands, or describe one."""
     if not name:
-        width = max(len(one.usage) for one in COMMANDS.values())
-        lines = [f"{one.usage:{width}}  {one.summary}" for one in COMMANDS.values()]
+        width = max(len(one.usage) for one in DOT_COMMANDS_BY_NAME.values())
+        lines = [f"{one.usage:{width}}  {one.summary}" for one in DOT_COMMANDS_BY_NAME.values()]
         lines += ["", "Tab completes, Ctrl-R searches the history, Ctrl-C cancels, and Ctrl-D exits."]
     else:
         command = find_command(f".{name.removeprefix('.')}")
@@ -432,6 +436,6 @@ def _quit_shell(shell: ShellState, status: str = "") -> None:
     """
     if status:
         if status not in map(str, range(256)):
-            raise _usage_error(".quit")
+            raise _make_usage_error(".quit")
         shell.exit_status = int(status)
     shell.has_quit = True

@@ -12,12 +12,12 @@ from rich.cells import cell_len
 from raylite.policies.errors import Error, Invalid, ParameterError, StatementError, TransactionLost
 from raylite.policies.sql.tokens import is_empty_sql
 from raylite.router.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
-from raylite.router.cli.printing.escaping import escape
+from raylite.router.cli.printing.escaping import escape_control_characters
 from raylite.router.cli.printing.rendering import Row
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.shell import dot_commands, printer
 from raylite.router.cli.shell.connection import ShellConnection, TransactionState
-from raylite.router.cli.shell.printer import Printer
+from raylite.router.cli.shell.printer import ShellResultPrinter
 from raylite.router.cli.shell.script import StatementOrDotCommand, split_at_line_feeds, split_script
 
 EXIT_INTERRUPTED: Final = 130
@@ -43,7 +43,9 @@ class ShellInterpreter:
         shows_run_time: Whether the run time is printed after each statement.
     """
 
-    def __init__(self, connection: ShellConnection, output: Printer, *, is_interactive: bool) -> None:
+    def __init__(
+        self, connection: ShellConnection, output: ShellResultPrinter, *, is_interactive: bool
+    ) -> None:
         self.connection, self.output, self._is_interactive = connection, output, is_interactive
         self.exit_status, self.has_quit = 0, False
         self.stops_on_error, self.shows_row_counts, self.shows_run_time = True, is_interactive, False
@@ -62,7 +64,7 @@ class ShellInterpreter:
             self._set_failure_exit_status(EXIT_INTERRUPTED)
             printer.print_newline_after_ctrl_c()
             was_lost = self.connection.transaction_lost_error is not None
-            printer.warn(self.connection.await_cancellation().value)
+            printer.print_warning(self.connection.await_cancellation().value)
             self._report_lost_transaction(was_known=was_lost)
 
     def run_typed_input(self, text: str) -> None:
@@ -104,7 +106,7 @@ class ShellInterpreter:
         self.connection.roll_back()
         self.output.redirect_output(None)
         if state is not TransactionState.NONE:
-            printer.warn(
+            printer.print_warning(
                 "The transaction had no COMMIT, so it was rolled back. None of its writes were applied."
             )
             self._set_failure_exit_status(EXIT_INVALID_REQUEST)
@@ -163,7 +165,7 @@ class ShellInterpreter:
 
     def _report_lost_transaction(self, *, was_known: bool) -> None:
         if self.connection.transaction_lost_error is not None and not was_known:
-            printer.warn(self._describe_lost_transaction(self.connection.transaction_lost_error))
+            printer.print_warning(self._describe_lost_transaction(self.connection.transaction_lost_error))
 
     def _describe_lost_transaction(self, loss: TransactionLost) -> str:
         advice = loss.advice
@@ -181,8 +183,10 @@ def _format_error_position(sql: str, offset: int) -> str:
     if offset < 0:
         return ""
     before = sql.encode(errors="replace")[:offset].decode(errors="ignore")
-    left = escape(before.rpartition("\n")[2][-_SQL_CHARACTERS_SHOWN_AROUND_ERROR:].replace("\t", " "))
-    right = escape(
+    left = escape_control_characters(
+        before.rpartition("\n")[2][-_SQL_CHARACTERS_SHOWN_AROUND_ERROR:].replace("\t", " ")
+    )
+    right = escape_control_characters(
         sql[len(before) :].partition("\n")[0][:_SQL_CHARACTERS_SHOWN_AROUND_ERROR].rstrip().replace("\t", " ")
     )
     return f"\n  {left}{right}\n  {' ' * cell_len(left)}^"

@@ -8,7 +8,7 @@ from typing import IO, TextIO, cast
 
 from raylite.router.cli.shell.connection import ShellConnection
 from raylite.router.cli.shell.interpreter import ShellInterpreter
-from raylite.router.cli.shell.printer import Printer
+from raylite.router.cli.shell.printer import ShellResultPrinter
 from raylite.router.cli.shell.script import read_lines
 from raylite.router.cli.shell.terminal import run_prompt_loop
 from raylite.router.client.sync import Database
@@ -17,7 +17,9 @@ from raylite.router.client.sync import Database
 def run(database: Database, stdout: IO[str], commands: Sequence[str], mode: str) -> int:
     """Run the SQL shell on `commands`, or on standard input if there are none, and return the exit status."""
     is_interactive = not commands and sys.stdin is not None and sys.stdin.isatty()
-    shell = ShellInterpreter(ShellConnection(database), Printer(stdout, mode), is_interactive=is_interactive)
+    shell = ShellInterpreter(
+        ShellConnection(database), ShellResultPrinter(stdout, mode), is_interactive=is_interactive
+    )
     try:
         if is_interactive:
             run_prompt_loop(shell, cast("TextIO", stdout) if stdout.isatty() else sys.stderr)

@@ -16,7 +16,7 @@ from raylite.router.cli.printing.escaping import escape_keeping_newlines
 from raylite.router.cli.printing.rendering import Row, print_query_result
 
 
-class Printer:
+class ShellResultPrinter:
     """Prints the shell's query results in the format that dot commands such as `.mode` have set.
 
     Attributes:
@@ -82,7 +82,7 @@ def print_note(text: str) -> None:
     click.secho(_wrap_message(text), err=True, dim=True)
 
 
-def warn(text: str) -> None:
+def print_warning(text: str) -> None:
     """Print a highlighted warning on standard error."""
     click.secho(_wrap_message(text), err=True, fg="yellow")
 

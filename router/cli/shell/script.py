@@ -8,7 +8,13 @@ from typing import IO, Final, NamedTuple
 
 from raylite.policies import limits
 from raylite.policies.errors import Invalid, LimitExceeded, ParameterError
-from raylite.policies.sql.tokens import TokenKind, is_empty_sql, statement_end, tokens, tokens_of_kinds
+from raylite.policies.sql.tokens import (
+    TokenKind,
+    find_statement_end_offset,
+    is_empty_sql,
+    tokens,
+    tokens_of_kinds,
+)
 
 _POSSIBLE_STATEMENT_END_PATTERN: Final = re.compile(r";\s*+(?:--|/\*|\Z)")
 """Matches a line that may end a statement. Other lines are not parsed, so a long statement is not rescanned."""
@@ -61,7 +67,9 @@ def split_script(lines: Iterable[str]) -> Iterator[StatementOrDotCommand]:
                 "characters",
                 "Split the statement, or check it for an unclosed quote or comment.",
             )
-        if is_empty_sql(pending) and statement_end(f"{pending}\n;") is not None:  # no comment is open
+        if (
+            is_empty_sql(pending) and find_statement_end_offset(f"{pending}\n;") is not None
+        ):  # no comment is open
             pending = ""
     pending, first = yield from _split_off_complete_statements(pending, first)
     if pending:
@@ -104,7 +112,7 @@ def _split_off_complete_statements(
 ) -> Generator[StatementOrDotCommand, None, tuple[str, int]]:
     """Yield the complete statements of `sql`, which starts at `line`. Return the remaining text and its line number."""
     start = 0
-    while (end := statement_end(sql, start)) is not None:
+    while (end := find_statement_end_offset(sql, start)) is not None:
         if not is_empty_sql(statement := sql[start:end]):
             yield _statement_with_line_number(statement, line)
         line += statement.count("\n")

@@ -56,8 +56,8 @@ def run_prompt_loop(shell: ShellInterpreter, screen: TextIO) -> None:
         ),
         multiline=True,
         prompt_continuation=lambda width, _line, wraps: ("" if wraps else "...> "[-width:]).rjust(width),
-        key_bindings=_key_bindings(),
-        history=OwnerOnlyHistoryFile(history_path(), printer.warn),
+        key_bindings=_build_key_bindings(),
+        history=OwnerOnlyHistoryFile(history_path(), printer.print_warning),
         completer=ShellCompleter(lambda: shell.connection.database),
         complete_while_typing=False,
         complete_in_thread=True,
@@ -91,7 +91,7 @@ def _dot_command_for_bare_word(text: str) -> str | None:
     return _DOT_COMMANDS_TYPED_WITHOUT_DOT.get(text.strip().removesuffix(";").lower())
 
 
-def _key_bindings() -> KeyBindings:
+def _build_key_bindings() -> KeyBindings:
     keys = KeyBindings()
 
     @keys.add("enter")

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import apsw
 
-from raylite.actors.sqlite.apsw_types import Connection, typed_connection
+from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.functions import register_sql_functions
 from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.dbapi.parameters import null_for_each_parameter
@@ -79,7 +79,7 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
     """
     module, made = _CandidateIndexRecorder(), apsw.Connection(":memory:")
     made.create_module("asked", module, use_bestindex_object=True)  # type: ignore[arg-type]  # only to be planned for
-    plain, recording = typed_connection(apsw.Connection(":memory:")), typed_connection(made)
+    plain, recording = cast_to_typed_connection(apsw.Connection(":memory:")), cast_to_typed_connection(made)
     register_sql_functions(plain)
     register_sql_functions(recording)
     for name, sql in schema:
@@ -93,7 +93,7 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
             recording.execute(virtual if " TABLE " in sql[:20].upper() else sql)
     for text in texts:
         module.candidate_indexes.clear()
-        _query_plan(recording, text)
+        _explain_query_plan(recording, text)
         longest_first = sorted(module.candidate_indexes, key=lambda one: -len(one[1]))
         yield next(
             (one for one in map(_create_index_sql, longest_first) if _is_index_used(plain, text, one)), ""
@@ -112,13 +112,15 @@ def _is_index_used(plain: Connection, text: str, statement: str) -> bool:
     with suppress(apsw.Error):
         plain.execute(statement)
         try:
-            return any(f"INDEX {name.strip(chr(34))} " in f"{step} " for step in _query_plan(plain, text))
+            return any(
+                f"INDEX {name.strip(chr(34))} " in f"{step} " for step in _explain_query_plan(plain, text)
+            )
         finally:
             plain.execute(f"DROP INDEX {name}")
     return False
 
 
-def _query_plan(connection: Connection, text: str) -> list[str]:
+def _explain_query_plan(connection: Connection, text: str) -> list[str]:
     with suppress(apsw.Error):
         rows = connection.execute(f"EXPLAIN QUERY PLAN {text}", null_for_each_parameter(text))
         return [str(row[-1]) for row in rows]

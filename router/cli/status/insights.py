@@ -15,7 +15,7 @@ from raylite.actors.cluster.ray_calls import call
 from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.actors.service.service import ActorService
 from raylite.policies.errors import Error
-from raylite.policies.query import InternalSqlText
+from raylite.policies.query import RayliteGeneratedSql
 from raylite.policies.status import StatementTotals
 from raylite.router.cli.printing.wording import QUERY_RANKING_MEASURES
 from raylite.router.cli.status.indexes import suggest_indexes
@@ -55,7 +55,8 @@ def fetch_query_insights(
 async def _fetch_query_statistics(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
     """Fetch the query statistics of the primary and of each replica that responds."""
     asked = [
-        make_actor_proxy(ActorService, call, one).insights() for one in expected_running_actor_names(info)
+        make_actor_proxy(ActorService, call, one).sql_statement_statistics()
+        for one in expected_running_actor_names(info)
     ]
     found = await asyncio.gather(*asked, return_exceptions=True)
     return [one for one in found if not isinstance(one, BaseException)]
@@ -87,7 +88,8 @@ def add_scans_and_index_suggestions(found: Iterable[QueryInsight], database: Dat
     scanning = [one for one in plans if one.scans]
     if scanning:
         schema = [
-            (str(name), str(sql)) for name, sql in database.prepare(InternalSqlText(_READ_SCHEMA_SQL)).raw()
+            (str(name), str(sql))
+            for name, sql in database.prepare(RayliteGeneratedSql(_READ_SCHEMA_SQL)).raw()
         ]
         for one, index in zip(scanning, suggest_indexes([one.text for one in scanning], schema), strict=True):
             one.index = index
@@ -95,7 +97,7 @@ def add_scans_and_index_suggestions(found: Iterable[QueryInsight], database: Dat
 
 
 def _find_table_scans(text: str, database: Database) -> tuple[str, ...]:
-    asked = database.prepare(InternalSqlText(f"EXPLAIN QUERY PLAN {text}")).bind(
+    asked = database.prepare(RayliteGeneratedSql(f"EXPLAIN QUERY PLAN {text}")).bind(
         *null_for_each_parameter(text)
     )
     with suppress(Error):

@@ -21,7 +21,7 @@ from raylite.policies.config import format_setting
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli.lifecycle.cluster import RecoveredDatabase, RecoveredSystem
-from raylite.router.cli.printing.escaping import escape
+from raylite.router.cli.printing.escaping import escape_control_characters
 from raylite.router.cli.printing.output import (
     format_value_for_display,
     label_for_json_key,
@@ -135,8 +135,12 @@ def print_query_insights(found: Sequence[QueryInsight], *, as_json: bool) -> Non
         text = Text("\n").join(
             [
                 Text(_format_sql_on_one_line(one.text)),
-                *[Text(f"Query plan: {escape(scan)}", "yellow") for scan in one.scans],
-                *([Text(f"Suggested index: {escape(one.index)}", "green")] if one.index else []),
+                *[Text(f"Query plan: {escape_control_characters(scan)}", "yellow") for scan in one.scans],
+                *(
+                    [Text(f"Suggested index: {escape_control_characters(one.index)}", "green")]
+                    if one.index
+                    else []
+                ),
             ]
         )
         figures = (f"{one.runs:,}", f"{one.ms / one.runs:.2f}", f"{one.slowest_ms:.2f}")

@@ -80,7 +80,7 @@ class ActorQueryRates(msgspec.Struct, frozen=True):
     host_actor_name: str = ""
 
 
-class DatabaseLoad(msgspec.Struct):
+class DatabaseQueryLoad(msgspec.Struct):
     """The queries, rows and failures per second of one database, summed over its primary and replicas.
 
     Attributes:
@@ -161,11 +161,11 @@ def total_queries_per_second(found: Iterable[ActorQueryRates]) -> float:
     return sum(one.queries_per_second for one in found if not one.host_actor_name)
 
 
-def query_load_per_database(found: Iterable[ActorQueryRates]) -> list[DatabaseLoad]:
+def query_load_per_database(found: Iterable[ActorQueryRates]) -> list[DatabaseQueryLoad]:
     """Return the load of each database, summed over its primary and replicas, busiest database first."""
-    by_database: dict[str, DatabaseLoad] = {}
+    by_database: dict[str, DatabaseQueryLoad] = {}
     for one in found:
-        load = by_database.setdefault(one.database, DatabaseLoad(one.database))
+        load = by_database.setdefault(one.database, DatabaseQueryLoad(one.database))
         load.queries_per_second += one.queries_per_second
         load.seconds += one.seconds
         load.rows_read_per_second += one.rows_read_per_second
@@ -185,8 +185,8 @@ def query_load_per_database(found: Iterable[ActorQueryRates]) -> list[DatabaseLo
     return sorted(by_database.values(), key=lambda one: (-one.queries_per_second, one.database))
 
 
-def render_top(
-    system: SystemStatus, busiest: list[DatabaseLoad], height: int, total: float = 0.0, pattern: str = ""
+def render_top_screen(
+    system: SystemStatus, busiest: list[DatabaseQueryLoad], height: int, total: float = 0.0, pattern: str = ""
 ) -> RenderableType:
     """Render one screen of `raylite top`: problems, host actors and as many matching databases as fit.
 
@@ -249,7 +249,7 @@ def run_live_view(fetch_status: Callable[[], SystemStatus], seconds: float, patt
                 continue
             found = query_rates_of_all_actors(before, now, at - began)
             live.update(
-                render_top(
+                render_top_screen(
                     now,
                     query_load_per_database(found),
                     console.height,

@@ -8,7 +8,7 @@ from typing import Final
 from raylite.policies.errors import NotAllowed
 from raylite.policies.query import Value
 from raylite.router.cli.ui.table_sql import DatabaseOrPastState, describe_table, fetch_rows
-from raylite.router.cli.ui.values import display_value
+from raylite.router.cli.ui.values import format_value_for_grid
 
 MAX_COMPARED_ROWS: Final = 50_000
 
@@ -72,4 +72,4 @@ def _drop_trailing_unmatched_rows(rows: _RowsByKey, other: _RowsByKey) -> None:
 
 
 def _format_old_and_new_value(old: Value, new: Value) -> Value:
-    return new if old == new else f"{display_value(old)} → {display_value(new)}"
+    return new if old == new else f"{format_value_for_grid(old)} → {format_value_for_grid(new)}"

@@ -77,7 +77,7 @@ def _read_chunks(file: BinaryIO) -> Iterator[bytes]:
         yield from iter(partial(file.read, _CHUNK_BYTES), b"")
 
 
-def write_rows(path: Path, form: str, columns: Sequence[str], batches: Iterable[Rows]) -> None:
+def write_rows_to_file(path: Path, form: str, columns: Sequence[str], batches: Iterable[Rows]) -> None:
     """Write rows to a file in a download format such as CSV, as `raylite export` does."""
     with path.open("wb") as file:
         if form == SPREADSHEET_CSV_FORMAT_NAME:

@@ -12,7 +12,7 @@ from nicegui import ui
 
 from raylite.policies.query import Value
 from raylite.router.cli.ui.table_sql import Column, SortOrder
-from raylite.router.cli.ui.values import display_value, editable_text, value_type_name
+from raylite.router.cli.ui.values import format_value_for_editing, format_value_for_grid, value_type_name
 
 ROWS_PER_PAGE: Final = 100
 GRID_CSS: Final = """
@@ -41,13 +41,13 @@ _AG_GRID_SQLITE_COLUMN_OPTIONS: Final = {
 }
 
 
-def text_column(field: str, title: str, **options: object) -> dict[str, object]:
+def make_text_column_definition(field: str, title: str, **options: object) -> dict[str, object]:
     """Return the AG Grid definition of a text column, which wraps long text and widens to fill the grid."""
     wrapping = {"wrapText": True, "autoHeight": True, "cellClass": "cell-wrapped", "flex": 1, "minWidth": 110}
     return {"field": field, "headerName": title, **wrapping, **options}
 
 
-def number_column(field: str, title: str) -> dict[str, object]:
+def make_number_column_definition(field: str, title: str) -> dict[str, object]:
     """Return the AG Grid definition of a numeric column that is as wide as its title."""
     shown = "p => p.value?.toLocaleString('en-US') ?? ''"
     width = max(100, 7 * len(title) + 50)
@@ -131,7 +131,7 @@ class SqliteRowsGrid(Grid):
             self.ag_grid_element.options["rowSelection"] = {"mode": "multiRow"}
         self.ag_grid_element.update()
 
-    def show_rows(self, rows: Mapping[str, Sequence[Value]]) -> None:
+    def replace_displayed_rows(self, rows: Mapping[str, Sequence[Value]]) -> None:
         """Replace the grid's rows, and keep its columns."""
         self.set_rows(self._encode_rows_for_browser(rows))
 
@@ -148,8 +148,8 @@ class SqliteRowsGrid(Grid):
 
     def _encode_cell_for_browser(self, column: Column, value: Value) -> dict[str, str | None]:
         is_editable = self._is_editable and not column.is_generated
-        edit = editable_text(value, is_text=column.has_text_affinity) if is_editable else None
-        return {"text": display_value(value), "kind": value_type_name(value), "edit": edit}
+        edit = format_value_for_editing(value, is_text=column.has_text_affinity) if is_editable else None
+        return {"text": format_value_for_grid(value), "kind": value_type_name(value), "edit": edit}
 
 
 def _ag_grid_column_definition(index: int, column: Column, values: Sequence[Value]) -> dict[str, object]:
@@ -157,7 +157,9 @@ def _ag_grid_column_definition(index: int, column: Column, values: Sequence[Valu
 
     The columns also share any spare width, because later pages can have longer values.
     """
-    longest = max(len(column.name) + 3, max((len(display_value(value)) for value in values), default=0))
+    longest = max(
+        len(column.name) + 3, max((len(format_value_for_grid(value)) for value in values), default=0)
+    )
     width = min(max(8 * longest + 36, 100), 520)
     is_numeric = {value_type_name(value) for value in values} - {"null"} == {"number"}
     return {
@@ -188,7 +190,7 @@ class Pager:
         )
         self._last_page_button = self._add_button("Last page", "last_page", lambda: self._last_page_offset)
         self._row_range_label = ui.label().classes("text-sm")
-        self.clear()
+        self.reset_to_first_page()
 
     def _add_button(self, title: str, icon: str, offset: Callable[[], int]) -> ui.button:
         async def go() -> None:
@@ -210,7 +212,7 @@ class Pager:
             f"Rows {self.offset + 1:,}\N{EN DASH}{self.offset + rows:,}{of_total}" if rows else "No rows"
         )
 
-    def clear(self) -> None:
+    def reset_to_first_page(self) -> None:
         """Return to the first page, disable the buttons and empty the label."""
         self.offset = 0
         self.show_row_range(0, None, has_more=False)

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.errors import Error
 from raylite.policies.hosting import is_primary_or_replica
 from raylite.policies.patterns import glob_for_names_containing
@@ -21,7 +21,7 @@ from raylite.router.cli.printing.wording import describe_primary_placement, desc
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.top import (
     ActorQueryRates,
-    DatabaseLoad,
+    DatabaseQueryLoad,
     query_load_per_database,
     query_rates_of_all_actors,
 )
@@ -38,7 +38,7 @@ class QueryLoadSample(msgspec.Struct, frozen=True):
     """The query rates of all sampled primaries, replicas and host actors at one time."""
 
     unix_time: float
-    rates: Sequence[ActorQueryRates]
+    query_rates_per_actor: Sequence[ActorQueryRates]
 
 
 class DatabaseListPage(msgspec.Struct, frozen=True):
@@ -49,7 +49,7 @@ class DatabaseListPage(msgspec.Struct, frozen=True):
         next_page_cursor: The name after which the next page starts, or "" on the last page.
     """
 
-    rows: list[tuple[DatabaseLoad, str]]
+    rows: list[tuple[DatabaseQueryLoad, str]]
     next_page_cursor: str
 
 
@@ -59,19 +59,19 @@ class SystemMonitor:
     Attributes:
         status: The latest status.
         poll_error: Why the latest poll failed, or "".
-        load_samples: The load samples of the last minutes.
+        query_load_history: The load samples of the last minutes.
     """
 
     def __init__(
         self,
         fetch_status: Callable[[Sequence[str]], SystemStatus],
-        page: Callable[[str, int, str], DatabasePage],
+        page: Callable[[str, int, str], PageOfDatabaseEntries],
         every: float = 2.0,
     ) -> None:
         self.status = SystemStatus((), (), 0)
         self._recently_viewed_databases: deque[str] = deque(maxlen=_MAX_RECENTLY_VIEWED_DATABASES)
         self.poll_error = ""
-        self.load_samples: deque[QueryLoadSample] = deque(maxlen=MAX_LOAD_SAMPLES)
+        self.query_load_history: deque[QueryLoadSample] = deque(maxlen=MAX_LOAD_SAMPLES)
         self._fetch_status, self._fetch_database_page, self._poll_interval_seconds = fetch_status, page, every
         self._last_successful_poll_at, self._successful_poll_count = 0.0, 0
 
@@ -91,7 +91,7 @@ class SystemMonitor:
         now = time.monotonic()
         if self._successful_poll_count:
             found = query_rates_of_all_actors(self.status, status, now - self._last_successful_poll_at)
-            self.load_samples.append(QueryLoadSample(time.time(), found))
+            self.query_load_history.append(QueryLoadSample(time.time(), found))
         self.status, self._last_successful_poll_at, self.poll_error = status, now, ""
         self._successful_poll_count += 1
 
@@ -113,20 +113,24 @@ class SystemMonitor:
             ).entries
         entries, has_more = entries[:DATABASES_PER_PAGE], len(entries) > DATABASES_PER_PAGE
         sampled = [
-            one for one in (self.load_samples[-1].rates if self.load_samples else ()) if one.role != "host"
+            one
+            for one in (self.query_load_history[-1].query_rates_per_actor if self.query_load_history else ())
+            if one.role != "host"
         ]
         places = {
             one.database: describe_primary_placement(one.host_actor_name, asleep=False)
             for one in sampled
             if one.role == "primary"
         } | {
-            one.name: describe_primary_placement(one.route.primary.host, asleep=one.is_hibernating)
+            one.name: describe_primary_placement(one.route.primary.host_actor, asleep=one.is_hibernating)
             for one in entries
         }
         measured = {one.database: one for one in query_load_per_database(sampled) if part in one.database}
         found = {} if after else dict([*measured.items()][:DATABASES_PER_PAGE])
         for one in entries:
-            found.setdefault(one.name, measured.get(one.name) or DatabaseLoad(one.name)).region = one.region
+            found.setdefault(
+                one.name, measured.get(one.name) or DatabaseQueryLoad(one.name)
+            ).region = one.region
         rows = [(one, places.get(one.database, "")) for one in found.values()]
         return DatabaseListPage(rows, entries[-1].name if has_more else "")
 
@@ -147,8 +151,8 @@ class SystemMonitor:
         one line for each region, summed over all databases.
         """
         found: dict[str, dict[float, float]] = {}
-        for sample in self.load_samples:
-            for one in sample.rates:
+        for sample in self.query_load_history:
+            for one in sample.query_rates_per_actor:
                 if one.database == database if database else not one.host_actor_name:
                     name = f"{one.region} {one.role}" if database else one.region
                     line = found.setdefault(name, {})

@@ -17,9 +17,14 @@ from raylite.policies.regions import Regions
 from raylite.policies.status import ActorStatus
 from raylite.router.cli.dataset import cities
 from raylite.router.cli.printing.wording import fault_tolerance_summary
-from raylite.router.cli.status.top import ActorQueryRates, DatabaseLoad, total_queries_per_second
+from raylite.router.cli.status.top import ActorQueryRates, DatabaseQueryLoad, total_queries_per_second
 from raylite.router.cli.ui.downloads import PendingDownloads
-from raylite.router.cli.ui.grids import GRID_CSS, Grid, number_column, text_column
+from raylite.router.cli.ui.grids import (
+    GRID_CSS,
+    Grid,
+    make_number_column_definition,
+    make_text_column_definition,
+)
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.parts import (
     CHART_GRAY_COLOR,
@@ -57,9 +62,9 @@ class WebPages:
         regions: Regions,
         downloads: PendingDownloads,
     ) -> None:
-        self._downloads = downloads
+        self._pending_downloads = downloads
         ui.add_css(GRID_CSS, shared=True)
-        self._system_monitor, self._connect_to_database, self._regions = monitor, connect, regions
+        self._system_monitor, self._connect_to_database, self._region_coordinates = monitor, connect, regions
         ui.page("/", title="raylite")(self.build_overview_page)
         ui.page("/database/{name}", title="raylite", response_timeout=limits.ACTOR_START_TIMEOUT_SECONDS)(
             self.build_database_page
@@ -79,7 +84,7 @@ class WebPages:
             figures.clear()
             with figures:
                 total = total_queries_per_second(
-                    monitor.load_samples[-1].rates if monitor.load_samples else ()
+                    monitor.query_load_history[-1].query_rates_per_actor if monitor.query_load_history else ()
                 )
                 add_large_statistic(f"{total:,.0f}", "queries per second")
                 add_large_statistic(f"{monitor.status.databases:,}", "databases")
@@ -147,11 +152,11 @@ class WebPages:
             show_error_messages(ui.column(), [str(error)])
             return
         makers: dict[str, Callable[[], _Tab]] = {
-            "Tables": lambda: TablesTab(database, self._downloads),
-            "Schema": lambda: SchemaTab(database, self._downloads),
-            "SQL": lambda: SqlTab(database, self._downloads),
+            "Tables": lambda: TablesTab(database, self._pending_downloads),
+            "Schema": lambda: SchemaTab(database, self._pending_downloads),
+            "SQL": lambda: SqlTab(database, self._pending_downloads),
             "Queries": lambda: QueriesTab(name),
-            "Time travel": lambda: TimeTravelTab(database, self._downloads),
+            "Time travel": lambda: TimeTravelTab(database, self._pending_downloads),
         }
         panels = {title: ui.column().classes(_PANEL_CSS_CLASSES) for title in ("Overview", *makers)}
         with panels["Overview"] as panel:
@@ -202,7 +207,7 @@ class WebPages:
         sizes = {one.region: 11 for one in copies} | {
             one.region: 20 for one in copies if one.role == "primary"
         }
-        placed = [(name, size, self._regions.coordinates(name)) for name, size in sizes.items()]
+        placed = [(name, size, self._region_coordinates.coordinates(name)) for name, size in sizes.items()]
         places = [
             {"name": name, "value": [place[1], place[0]], "symbolSize": size}
             for name, size, place in placed
@@ -227,24 +232,24 @@ WORLD_MAP_CITY_COORDINATES: Final = [[round(one[4], 1), round(one[3], 1)] for on
 
 
 DATABASE_LIST_GRID_COLUMNS: Final = (
-    text_column("database", "database", flex=2, minWidth=160),
-    text_column("region", "primary region", minWidth=140),
-    text_column("place", "runs in"),
-    number_column("queries", "queries/s"),
-    number_column("near", "% from replicas"),
-    number_column("ms", "latency (ms)"),
-    number_column("read", "rows read/s"),
-    number_column("written", "rows written/s"),
-    number_column("failed", "failed/s"),
-    number_column("lag", "max lag (ms)"),
+    make_text_column_definition("database", "database", flex=2, minWidth=160),
+    make_text_column_definition("region", "primary region", minWidth=140),
+    make_text_column_definition("place", "runs in"),
+    make_number_column_definition("queries", "queries/s"),
+    make_number_column_definition("near", "% from replicas"),
+    make_number_column_definition("ms", "latency (ms)"),
+    make_number_column_definition("read", "rows read/s"),
+    make_number_column_definition("written", "rows written/s"),
+    make_number_column_definition("failed", "failed/s"),
+    make_number_column_definition("lag", "max lag (ms)"),
 )
 ACTOR_GRID_COLUMNS: Final = (
-    text_column("role", "role", minWidth=90),
-    text_column("region", "region", minWidth=90),
-    text_column("state", "state"),
-    number_column("queries", "queries"),
-    number_column("lag", "lag (ms)"),
-    text_column("bookmark", "bookmark", flex=5, minWidth=280),
+    make_text_column_definition("role", "role", minWidth=90),
+    make_text_column_definition("region", "region", minWidth=90),
+    make_text_column_definition("state", "state"),
+    make_number_column_definition("queries", "queries"),
+    make_number_column_definition("lag", "lag (ms)"),
+    make_text_column_definition("bookmark", "bookmark", flex=5, minWidth=280),
 )
 
 
@@ -277,7 +282,7 @@ def _actor_grid_row(one: ActorStatus) -> dict[str, object]:
     }  # fmt: skip
 
 
-def _database_list_grid_row(one: DatabaseLoad, place: str) -> dict[str, object]:
+def _database_list_grid_row(one: DatabaseQueryLoad, place: str) -> dict[str, object]:
     return {
         "database": one.database, "region": one.region, "place": place, "queries": round(one.queries_per_second, 1),
         "near": round(100 * one.replica_query_fraction), "ms": round(1000 * one.seconds, 2),

@@ -9,19 +9,19 @@ from functools import partial
 from typing import Final
 
 from raylite.router.cli.status.insights import fetch_query_insights
-from raylite.router.cli.ui.grids import Grid, number_column, text_column
+from raylite.router.cli.ui.grids import Grid, make_number_column_definition, make_text_column_definition
 from raylite.router.cli.ui.parts import add_toolbar, add_toolbar_button, run_or_show_error
 from raylite.router.cli.ui.table_sql import UI_QUERY_MARKER_COMMENT
 
 _GRID_COLUMNS: Final = (
-    text_column("query", "query", flex=4, minWidth=280),
-    number_column("runs", "runs"),
-    number_column("mean", "mean (ms)"),
-    number_column("slowest", "slowest (ms)"),
-    number_column("read", "rows read"),
-    number_column("written", "rows written"),
-    text_column("scans", "full scans"),
-    text_column("index", "suggested index", flex=2, minWidth=200),
+    make_text_column_definition("query", "query", flex=4, minWidth=280),
+    make_number_column_definition("runs", "runs"),
+    make_number_column_definition("mean", "mean (ms)"),
+    make_number_column_definition("slowest", "slowest (ms)"),
+    make_number_column_definition("read", "rows read"),
+    make_number_column_definition("written", "rows written"),
+    make_text_column_definition("scans", "full scans"),
+    make_text_column_definition("index", "suggested index", flex=2, minWidth=200),
 )
 
 

@@ -15,12 +15,12 @@ from raylite.router.cli.ui.downloads import (
     SUFFIXES_BY_DOWNLOAD_FORMAT,
     PendingDownloads,
     add_download_button,
-    write_rows,
+    write_rows_to_file,
 )
 from raylite.router.cli.ui.grids import ROWS_PER_PAGE, Pager, SqliteRowsGrid
 from raylite.router.cli.ui.parts import add_toolbar
 from raylite.router.cli.ui.table_sql import Column, SortOrder
-from raylite.router.cli.ui.values import sort_key
+from raylite.router.cli.ui.values import sqlite_value_sort_key
 
 
 class ResultView:
@@ -30,21 +30,21 @@ class ResultView:
     """
 
     def __init__(self, downloads: PendingDownloads, filename: str) -> None:
-        self._downloads, self._download_filename = downloads, filename
-        self._columns: Sequence[str] = ()
+        self._pending_downloads, self._download_filename = downloads, filename
+        self._column_names: Sequence[str] = ()
         self._unsorted_rows: Sequence[Sequence[Value]] = ()
         self._rows_in_display_order: Sequence[Sequence[Value]] = ()
-        self._grid = SqliteRowsGrid(self._sort)
+        self._grid = SqliteRowsGrid(self._sort_rows)
         with add_toolbar():
             self._pager = Pager(self._show_current_page)
             ui.space()
-            self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download)
+            self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
         self.show((), ())
 
     def show(self, columns: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
         """Show a new query result in the grid. Several columns may have the same name."""
-        self._columns, self._unsorted_rows, self._rows_in_display_order = columns, rows, rows
-        self._pager.clear()
+        self._column_names, self._unsorted_rows, self._rows_in_display_order = columns, rows, rows
+        self._pager.reset_to_first_page()
         self._download_button.enabled = bool(columns)
         self._grid.set_columns_and_rows([*map(Column, columns)], self._current_page_rows() if columns else {})
 
@@ -59,21 +59,23 @@ class ResultView:
         return {str(number): row for number, row in enumerate(rows, offset)}
 
     async def _show_current_page(self) -> None:
-        self._grid.show_rows(self._current_page_rows())
+        self._grid.replace_displayed_rows(self._current_page_rows())
         self._grid.scroll_to_top()
 
-    async def _sort(self, sort: SortOrder | None) -> None:
+    async def _sort_rows(self, sort: SortOrder | None) -> None:
         self._rows_in_display_order, self._pager.offset = self._unsorted_rows, 0
-        if sort is not None and sort.column < len(self._columns):
+        if sort is not None and sort.column_index < len(self._column_names):
             self._rows_in_display_order = sorted(
                 self._rows_in_display_order,
-                key=lambda row: sort_key(row[sort.column]),
+                key=lambda row: sqlite_value_sort_key(row[sort.column_index]),
                 reverse=sort.descending,
             )
         await self._show_current_page()
 
-    async def _download(self, form: str) -> None:
-        write = partial(write_rows, form=form, columns=self._columns, batches=[self._rows_in_display_order])
-        await self._downloads.start_download(
+    async def _download_rows(self, form: str) -> None:
+        write = partial(
+            write_rows_to_file, form=form, columns=self._column_names, batches=[self._rows_in_display_order]
+        )
+        await self._pending_downloads.start_download(
             f"{self._download_filename}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write
         )

@@ -13,7 +13,7 @@ from nicegui import ui
 
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.router.cli.ui.downloads import PendingDownloads, add_download_button
-from raylite.router.cli.ui.grids import Grid, text_column
+from raylite.router.cli.ui.grids import Grid, make_text_column_definition
 from raylite.router.cli.ui.parts import add_table_dropdown, add_toolbar, add_toolbar_button, run_or_show_error
 from raylite.router.cli.ui.table_sql import (
     BoundSql,
@@ -38,14 +38,14 @@ _EXPORT_OPTIONS_BY_MENU_LABEL: Final = {
 
 
 @dataclass(frozen=True)
-class Schema:
+class TableSchemaDisplay:
     """A table's schema for display: one row for each column, and the SQL of the table, its indexes and triggers."""
 
     columns: list[dict[str, str]]
-    sql: str
+    create_statements_sql: str
 
 
-def read_schema(source: DatabaseOrPastState, name: str) -> Schema:
+def read_table_schema(source: DatabaseOrPastState, name: str) -> TableSchemaDisplay:
     """Return the schema of a table or view."""
     references: dict[str, list[str]] = {}
     for column, parent, target, on_delete in fetch_rows(source, BoundSql(_FOREIGN_KEYS_SQL, (name,))):
@@ -59,7 +59,7 @@ def read_schema(source: DatabaseOrPastState, name: str) -> Schema:
         }
         for one in describe_table(source, name).columns
     ]  # fmt: skip
-    return Schema(
+    return TableSchemaDisplay(
         columns,
         "\n\n".join(f"{sql!s};" for (sql,) in fetch_rows(source, BoundSql(_CREATE_STATEMENTS_SQL, (name,)))),
     )
@@ -78,13 +78,13 @@ class SchemaTab:
     """The tab that shows the schema of one table at a time, and offers the whole database for download."""
 
     def __init__(self, database: Database, downloads: PendingDownloads) -> None:
-        self._database, self._downloads = database, downloads
+        self._database, self._pending_downloads = database, downloads
         with add_toolbar():
             self._table_dropdown = add_table_dropdown().on_value_change(self._show_schema)
             add_toolbar_button("Refresh", "refresh", self.refresh)
             ui.space()
             add_download_button(_EXPORT_OPTIONS_BY_MENU_LABEL, self._download_database_export)
-        self._grid = Grid([text_column(name, name) for name in _GRID_COLUMNS])
+        self._grid = Grid([make_text_column_definition(name, name) for name in _GRID_COLUMNS])
         self._schema_sql_label = ui.label().classes(
             "w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10"
         )
@@ -103,13 +103,17 @@ class SchemaTab:
 
     async def _show_schema(self) -> None:
         name = self._table_dropdown.value
-        schema = None if name is None else await run_or_show_error(partial(read_schema, self._database, name))
+        schema = (
+            None
+            if name is None
+            else await run_or_show_error(partial(read_table_schema, self._database, name))
+        )
         if name == self._table_dropdown.value:
             self._grid.set_rows(schema.columns if schema else ())
-            self._schema_sql_label.text = schema.sql if schema else ""
+            self._schema_sql_label.text = schema.create_statements_sql if schema else ""
 
     async def _download_database_export(self, choice: str) -> None:
         ending, has_rows = _EXPORT_OPTIONS_BY_MENU_LABEL[choice]
-        await self._downloads.start_download(
+        await self._pending_downloads.start_download(
             self._database.name + ending, partial(self._database.export, data=has_rows)
         )

@@ -39,7 +39,7 @@ class AccessKeyMiddleware:
     """
 
     def __init__(self, app: ASGIApp, key: str) -> None:
-        self._app, self._key = app, key
+        self._app, self._access_key = app, key
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Check the key of an HTTP request or WebSocket connection, and pass it on or reject it."""
@@ -47,12 +47,12 @@ class AccessKeyMiddleware:
             await self._app(scope, receive, send)
             return
         given = parse_qs(scope["query_string"].decode("latin-1")).get("key", [""])[0]
-        if scope["type"] == "http" and secrets.compare_digest(given.encode(), self._key.encode()):
+        if scope["type"] == "http" and secrets.compare_digest(given.encode(), self._access_key.encode()):
             answer = RedirectResponse(scope["path"], 303)
-            answer.set_cookie(ACCESS_KEY_COOKIE_NAME, self._key, httponly=True, samesite="strict")
+            answer.set_cookie(ACCESS_KEY_COOKIE_NAME, self._access_key, httponly=True, samesite="strict")
             await answer(scope, receive, send)
         elif secrets.compare_digest(
-            HTTPConnection(scope).cookies.get(ACCESS_KEY_COOKIE_NAME, "").encode(), self._key.encode()
+            HTTPConnection(scope).cookies.get(ACCESS_KEY_COOKIE_NAME, "").encode(), self._access_key.encode()
         ):
             await self._app(scope, receive, send)
         elif scope["type"] == "http":

@@ -13,7 +13,7 @@ from nicegui import ui
 
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.session import FIRST_PRIMARY
-from raylite.policies.sql.splitting import statements
+from raylite.policies.sql.splitting import split_sql_statements
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.ui.downloads import PendingDownloads
 from raylite.router.cli.ui.parts import add_toolbar, add_toolbar_button, show_error_messages
@@ -29,7 +29,7 @@ def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[lis
 
     Return the statements' results, and the bookmark of a database state that includes their writes.
     """
-    texts, session = [*statements(sql)], database.with_session(FIRST_PRIMARY)
+    texts, session = [*split_sql_statements(sql)], database.with_session(FIRST_PRIMARY)
     if not texts:
         return [], ""
     if len(texts) == 1:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from raylite.policies.errors import StatementError
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
-from raylite.policies.query import InternalSqlText, Value
+from raylite.policies.query import RayliteGeneratedSql, Value
 from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.cli.ui.values import MAX_CELL_LENGTH, parse_cell_input
 from raylite.router.client.sync import Database, Past
@@ -38,10 +38,10 @@ _TABLE_XINFO_HIDDEN_COLUMN_CODE: Final = 1
 
 Generated columns have higher values.
 """
-_TABLES_SQL: Final = f"""SELECT name, type FROM pragma_table_list
+_LIST_TABLES_SQL: Final = f"""SELECT name, type FROM pragma_table_list
 WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' AND {EXCLUDE_VECTOR_OBJECTS_SQL}
 ORDER BY name COLLATE NOCASE"""
-_COLUMNS_SQL: Final = """SELECT t.type, t.wr, c.name, c.type, c."notnull", c.dflt_value, c.pk, c.hidden
+_DESCRIBE_TABLE_SQL: Final = """SELECT t.type, t.wr, c.name, c.type, c."notnull", c.dflt_value, c.pk, c.hidden
 FROM pragma_table_list(?1) AS t, pragma_table_xinfo(?1) AS c WHERE t.schema = 'main' ORDER BY c.cid"""
 
 
@@ -76,7 +76,7 @@ class Column:
 class SortOrder(NamedTuple):
     """How the table browser sorts rows: the index of the sort column, and the direction."""
 
-    column: int
+    column_index: int
     descending: bool = False
 
 
@@ -84,15 +84,15 @@ class SortOrder(NamedTuple):
 class RowFilter:
     """A condition on a column.
 
-    `operator` is a key of `SQL_TEMPLATE_BY_FILTER_OPERATOR`, and `text` is what the user typed.
+    `operator` is a key of `SQL_TEMPLATE_BY_FILTER_OPERATOR`, and `operand_text` is what the user typed.
     """
 
     column: Column
     operator: str
-    text: str = ""
+    operand_text: str = ""
 
     def __str__(self) -> str:
-        return f"{self.column.name} {self.operator} {self.text if self.params else ''}".rstrip()
+        return f"{self.column.name} {self.operator} {self.operand_text if self.params else ''}".rstrip()
 
     @property
     def params(self) -> tuple[Value, ...]:
@@ -100,9 +100,9 @@ class RowFilter:
         if "?" not in SQL_TEMPLATE_BY_FILTER_OPERATOR[self.operator]:
             return ()
         return (
-            self.text
+            self.operand_text
             if self.operator in _TEXT_SEARCH_OPERATORS
-            else parse_cell_input(self.text, is_text=self.column.has_text_affinity),
+            else parse_cell_input(self.operand_text, is_text=self.column.has_text_affinity),
         )
 
 
@@ -114,7 +114,7 @@ class Table:
     columns: tuple[Column, ...]
     key_columns: tuple[str, ...]
 
-    def page_sql(
+    def select_page_sql(
         self, filters: Sequence[RowFilter], sort: SortOrder | None, limit: int, offset: int
     ) -> BoundSql:
         """Build the SELECT for one page of the table browser: the key columns, and then all values.
@@ -140,7 +140,7 @@ class Table:
             f"{self._select_sql([*map(_qualify_column, names)], (), None).text} LIMIT ?", (limit,)
         )
 
-    def count_sql(self, filters: Sequence[RowFilter]) -> BoundSql:
+    def count_rows_sql(self, filters: Sequence[RowFilter]) -> BoundSql:
         """Build the query that counts the matching rows."""
         text, params = self._from_where_clause(filters)
         return BoundSql(f"SELECT count(*) {text}", params)
@@ -168,7 +168,7 @@ class Table:
         self, expressions: Sequence[str], filters: Sequence[RowFilter], sort: SortOrder | None
     ) -> BoundSql:
         # The key breaks ties. Otherwise a row could appear on two pages, or on none.
-        names = (self.columns[sort.column].name, *self.key_columns) if sort else self.key_columns
+        names = (self.columns[sort.column_index].name, *self.key_columns) if sort else self.key_columns
         direction = " DESC" if sort and sort.descending else ""
         order = ", ".join(_qualify_column(name) + direction for name in names)
         text, params = self._from_where_clause(filters)
@@ -232,12 +232,12 @@ def _truncated_value_sql(name: str) -> str:
 
 def list_tables(source: DatabaseOrPastState) -> dict[str, str]:
     """Return the type of each of the user's tables and views, by name: `table`, `virtual` or `view`."""
-    return {str(name): str(kind) for name, kind in fetch_rows(source, BoundSql(_TABLES_SQL))}
+    return {str(name): str(kind) for name, kind in fetch_rows(source, BoundSql(_LIST_TABLES_SQL))}
 
 
 def describe_table(source: DatabaseOrPastState, name: str) -> Table:
     """Read the columns and the key of a table or view. Raise `StatementError` if it does not exist."""
-    found = fetch_rows(source, BoundSql(_COLUMNS_SQL, (name,)))
+    found = fetch_rows(source, BoundSql(_DESCRIBE_TABLE_SQL, (name,)))
     if not found:
         raise StatementError(f"no such table: {name}")
     columns = tuple(
@@ -263,7 +263,7 @@ def describe_table(source: DatabaseOrPastState, name: str) -> Table:
 def fetch_rows(source: DatabaseOrPastState, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
     """Run a statement and return its rows."""
     return (
-        source.prepare(InternalSqlText(UI_QUERY_MARKER_COMMENT + sql.text))
+        source.prepare(RayliteGeneratedSql(UI_QUERY_MARKER_COMMENT + sql.text))
         .bind(*sql.params)
         .raw(timeout=timeout)
     )

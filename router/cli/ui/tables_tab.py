@@ -16,14 +16,14 @@ from typing import Any, Final
 from nicegui import ui
 
 from raylite.policies.errors import Error
-from raylite.policies.query import InternalSqlText, Value
+from raylite.policies.query import RayliteGeneratedSql, Value
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.ui.dialogs import ask_for_new_row_and_insert, confirm
 from raylite.router.cli.ui.downloads import (
     SUFFIXES_BY_DOWNLOAD_FORMAT,
     PendingDownloads,
     add_download_button,
-    write_rows,
+    write_rows_to_file,
 )
 from raylite.router.cli.ui.filter_bar import FilterBar
 from raylite.router.cli.ui.grids import ROWS_PER_PAGE, Pager, SqliteRowsGrid
@@ -45,7 +45,7 @@ from raylite.router.cli.ui.table_sql import (
     fetch_rows,
     list_tables,
 )
-from raylite.router.cli.ui.values import CELL_INPUT_HINT, editable_text, parse_cell_input
+from raylite.router.cli.ui.values import CELL_INPUT_HINT, format_value_for_editing, parse_cell_input
 from raylite.router.client.sync import Database, Past
 
 ROW_COUNT_TIMEOUT_SECONDS: Final = 5.0
@@ -56,10 +56,10 @@ class TablesTab:
     """The tab that browses and edits a table. It can also show an earlier state, which is read-only."""
 
     def __init__(self, database: Database, downloads: PendingDownloads) -> None:
-        self._database, self._downloads = database, downloads
+        self._database, self._pending_downloads = database, downloads
         self._database_or_past_state: DatabaseOrPastState = database
         self._requested_table_name: str | None = None
-        self._table: Table | None = None
+        self._selected_table: Table | None = None
         self._sort_order: SortOrder | None = None
         self._page_rows_by_grid_id: dict[str, Sequence[Value]] = {}
         self._total_row_count: int | None = None
@@ -81,7 +81,7 @@ class TablesTab:
             self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
         self._filter_bar = FilterBar(self._reload_from_first_page)
         self._error_panel = ui.column().classes("w-full empty:hidden")
-        self._grid = SqliteRowsGrid(self._set_sort)
+        self._grid = SqliteRowsGrid(self._set_sort_order)
         self._grid.on_row_selection_change(self._on_rows_selected)
         self._grid.ag_grid_element.on("cellEditRequest", self._on_cell_edited, ["rowId", "colId", "newValue"])
         with add_toolbar():
@@ -122,8 +122,8 @@ class TablesTab:
 
         Keep the filters, sorting and page if possible.
         """
-        was_editable, is_same = self._is_editable, table is not None and table == self._table
-        self._table, self._database_or_past_state, self._total_row_count = table, source, None
+        was_editable, is_same = self._is_editable, table is not None and table == self._selected_table
+        self._selected_table, self._database_or_past_state, self._total_row_count = table, source, None
         if not is_same:
             self._filter_bar.reset(table.columns if table else ())
         if not is_same or was_editable != self._is_editable:
@@ -133,7 +133,7 @@ class TablesTab:
                 self._selected_row_ids,
                 self._are_grid_columns_set,
             ) = None, {}, [], False
-            self._pager.clear()
+            self._pager.reset_to_first_page()
             self._grid.set_columns_and_rows((), {})
         self._add_row_button.enabled, self._download_button.enabled = self._is_editable, table is not None
         self._on_rows_selected(self._selected_row_ids)
@@ -148,12 +148,14 @@ class TablesTab:
     def _is_editable(self) -> bool:
         return (
             self._database_or_past_state is self._database
-            and self._table is not None
-            and bool(self._table.key_columns)
+            and self._selected_table is not None
+            and bool(self._selected_table.key_columns)
         )
 
-    async def _set_sort(self, sort: SortOrder | None) -> None:
-        if sort is not None and (self._table is None or sort.column >= len(self._table.columns)):
+    async def _set_sort_order(self, sort: SortOrder | None) -> None:
+        if sort is not None and (
+            self._selected_table is None or sort.column_index >= len(self._selected_table.columns)
+        ):
             return  # the click was on the previous table
         self._sort_order, self._pager.offset = sort, 0
         await self._show_current_page()
@@ -170,12 +172,14 @@ class TablesTab:
 
     async def _load_page(self) -> None:
         show_error_messages(self._error_panel, [])
-        if (table := self._table) is None:
+        if (table := self._selected_table) is None:
             self._editing_hint_label.text = "This database has no tables. Create one in the SQL tab."
             return
         offset, found = self._pager.offset, []
         try:
-            sql = table.page_sql(self._filter_bar.active_filters, self._sort_order, ROWS_PER_PAGE + 1, offset)
+            sql = table.select_page_sql(
+                self._filter_bar.active_filters, self._sort_order, ROWS_PER_PAGE + 1, offset
+            )
             found = await asyncio.to_thread(fetch_rows, self._database_or_past_state, sql)
         except Error as error:
             show_error_messages(self._error_panel, [str(error)])
@@ -198,7 +202,7 @@ class TablesTab:
         }
         cells = {key: row[split:] for key, row in self._page_rows_by_grid_id.items()}
         if self._are_grid_columns_set:
-            self._grid.show_rows(cells)
+            self._grid.replace_displayed_rows(cells)
         else:
             self._grid.set_columns_and_rows(table.columns, cells, editable=self._is_editable)
         self._are_grid_columns_set = True
@@ -210,7 +214,7 @@ class TablesTab:
         The count can be slow, so it runs without the lock that serializes the user's actions.
         """
         table, source, filters = asked = (
-            self._table,
+            self._selected_table,
             self._database_or_past_state,
             self._filter_bar.active_filters,
         )
@@ -218,11 +222,12 @@ class TablesTab:
             return
         with suppress(Error):
             found = await asyncio.to_thread(
-                fetch_rows, source, table.count_sql(filters), ROW_COUNT_TIMEOUT_SECONDS
+                fetch_rows, source, table.count_rows_sql(filters), ROW_COUNT_TIMEOUT_SECONDS
             )
             async with self._user_action_lock:
                 if (
-                    asked == (self._table, self._database_or_past_state, self._filter_bar.active_filters)
+                    asked
+                    == (self._selected_table, self._database_or_past_state, self._filter_bar.active_filters)
                     and self._total_row_count is None
                 ):
                     self._total_row_count = int(found[0][0] or 0)
@@ -237,7 +242,7 @@ class TablesTab:
 
     async def _on_cell_edited(self, event: Any) -> None:
         table, row, text = (
-            self._table,
+            self._selected_table,
             self._page_rows_by_grid_id.get(event.args["rowId"]),
             event.args.get("newValue") or "",
         )
@@ -246,7 +251,7 @@ class TablesTab:
             return
         index, split = int(event.args["colId"]), len(table.key_columns)
         column = table.columns[index]
-        if text == editable_text(row[split + index], is_text=column.has_text_affinity):
+        if text == format_value_for_editing(row[split + index], is_text=column.has_text_affinity):
             return
         changes = await self._write_or_show_error(
             [table.update_sql(row, column.name, parse_cell_input(text, is_text=column.has_text_affinity))]
@@ -260,7 +265,7 @@ class TablesTab:
         await self.refresh()
 
     async def _add_row(self) -> None:
-        if (table := self._table) is None:
+        if (table := self._selected_table) is None:
             return
 
         changes = await ask_for_new_row_and_insert(
@@ -271,7 +276,7 @@ class TablesTab:
             await self.refresh()
 
     async def _delete_selected_rows(self) -> None:
-        if (table := self._table) is None:
+        if (table := self._selected_table) is None:
             return
         rows = [
             self._page_rows_by_grid_id[one]
@@ -299,7 +304,7 @@ class TablesTab:
         return sum(one.meta.changes for one in self._database.batch(bound))
 
     async def _download_rows(self, form: str) -> None:
-        if (table := self._table) is not None:
+        if (table := self._selected_table) is not None:
             write = partial(
                 _write_table_to_file,
                 self._database_or_past_state,
@@ -307,18 +312,20 @@ class TablesTab:
                 table.matching_rows_sql(self._filter_bar.active_filters, self._sort_order),
                 form,
             )
-            await self._downloads.start_download(f"{table.name}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write)
+            await self._pending_downloads.start_download(
+                f"{table.name}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write
+            )
 
 
 def _write_table_to_file(
     source: DatabaseOrPastState, table: Table, sql: BoundSql, form: str, path: Path
 ) -> None:
     with (
-        source.prepare(InternalSqlText(UI_QUERY_MARKER_COMMENT + sql.text))
+        source.prepare(RayliteGeneratedSql(UI_QUERY_MARKER_COMMENT + sql.text))
         .bind(*sql.params)
         .stream() as stream
     ):
-        write_rows(path, form, [column.name for column in table.columns], stream)
+        write_rows_to_file(path, form, [column.name for column in table.columns], stream)
 
 
 def _grid_row_id(table: str, key: object) -> str:

@@ -50,14 +50,16 @@ class TimeTravelTab:
             self._table_dropdown = add_table_dropdown()
             add_toolbar_button("Compare with now", "difference", self._compare_with_present)
             ui.space()
-            add_toolbar_button("Fork from this point", "fork_right", self._fork)
-            add_toolbar_button("Restore to this point", "history", self._restore).props("color=negative")
-        with add_toolbar() as self._undo_toolbar:
-            self._undo_label = ui.label().classes("text-sm [overflow-wrap:anywhere]")
+            add_toolbar_button("Fork from this point", "fork_right", self._fork_from_entered_point)
+            add_toolbar_button("Restore to this point", "history", self._restore_to_entered_point).props(
+                "color=negative"
+            )
+        with add_toolbar() as self._undo_restore_toolbar:
+            self._undo_restore_label = ui.label().classes("text-sm [overflow-wrap:anywhere]")
             add_toolbar_button("Undo the restore", "undo", self._undo_restore)
-        self._undo_toolbar.visible = False
+        self._undo_restore_toolbar.visible = False
         self._difference_summary_label = ui.label().classes("text-sm empty:hidden")
-        self._difference_view = ResultView(downloads, "changes")
+        self._table_diff_view = ResultView(downloads, "changes")
 
     async def refresh(self) -> None:
         """Read the tables and the range of restore points again."""
@@ -86,7 +88,7 @@ class TimeTravelTab:
     async def _compare_with_present(self) -> None:
         name, point, database = self._table_dropdown.value, self._entered_restore_point, self._database
         self._difference_summary_label.text = ""
-        self._difference_view.show((), ())
+        self._table_diff_view.show((), ())
         if (
             name is None
             or (
@@ -104,35 +106,39 @@ class TimeTravelTab:
             f"deleted, {counts['added']:,} added, "
             f"{counts['changed']:,} changed.{limit}"
         )
-        self._difference_view.show(["change", *found.columns], found.rows)
+        self._table_diff_view.show(["change", *found.columns], found.rows)
 
-    async def _fork(self) -> None:
+    async def _fork_from_entered_point(self) -> None:
         name = await ask_for_text("Name of the new database", "Fork")
         if name and (
             fork := await run_or_show_error(partial(self._database.fork, name, self._entered_restore_point))
         ):
             ui.navigate.to(f"/database/{fork.name}")
 
-    async def _restore(self) -> None:
-        await self._restore_to(self._entered_restore_point)
+    async def _restore_to_entered_point(self) -> None:
+        await self._confirm_and_restore(self._entered_restore_point)
 
     async def _undo_restore(self) -> None:
-        await self._restore_to(self._bookmark_before_restore)
+        await self._confirm_and_restore(self._bookmark_before_restore)
 
-    async def _restore_to(self, point: str) -> None:
+    async def _confirm_and_restore(self, point: str) -> None:
         if (understood := await run_or_show_error(partial(describe_point_in_time, point))) is None:
             return
         question = f"Restore all tables of {self._database.name} to {understood}? You can undo the restore."
         if await confirm(question, "Restore") and (
             done := await run_or_show_error(partial(self._database.restore, point))
         ):
-            self._bookmark_before_restore, self._undo_toolbar.visible, self._difference_summary_label.text = (
+            (
+                self._bookmark_before_restore,
+                self._undo_restore_toolbar.visible,
+                self._difference_summary_label.text,
+            ) = (
                 done.undo,
                 True,
                 "",
             )
-            self._undo_label.text = (
+            self._undo_restore_label.text = (
                 f"The database was restored. Its previous state has the bookmark {done.undo}."
             )
-            self._difference_view.show((), ())
+            self._table_diff_view.show((), ())
             await self.refresh()

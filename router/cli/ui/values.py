@@ -12,11 +12,13 @@ MAX_CELL_LENGTH: Final = 2000
 """The maximum number of characters or bytes that a cell shows. A longer value cannot be edited in a grid."""
 CELL_INPUT_HINT: Final = "Type NULL for NULL and x'00ff' for a blob. Single quotes force text, as in 'NULL'."
 
-_BLOB_LITERAL: Final = re.compile(r"[xX]'((?:[0-9a-fA-F]{2})*)'")
-_STRING_LITERAL: Final = re.compile(r"'((?:[^']|'')*)'")
-_INTEGER_LITERAL: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,18})")
-_REAL_LITERAL: Final = re.compile(r"-?(?:(?:0|[1-9][0-9]*)(?=[.eE])(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?|Inf)")
-_UNEDITABLE_CHARACTERS: Final = re.compile("[\0\r\ud800-\udfff]")
+_BLOB_LITERAL_PATTERN: Final = re.compile(r"[xX]'((?:[0-9a-fA-F]{2})*)'")
+_STRING_LITERAL_PATTERN: Final = re.compile(r"'((?:[^']|'')*)'")
+_INTEGER_LITERAL_PATTERN: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,18})")
+_REAL_LITERAL_PATTERN: Final = re.compile(
+    r"-?(?:(?:0|[1-9][0-9]*)(?=[.eE])(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?|Inf)"
+)
+_UNEDITABLE_CHARACTER_PATTERN: Final = re.compile("[\0\r\ud800-\udfff]")
 """Matches the characters that a browser's text field would change."""
 
 
@@ -27,16 +29,16 @@ def parse_cell_input(text: str, *, is_text: bool) -> Value:
     """
     if text == "NULL" or not (text or is_text):
         return None
-    if blob := _BLOB_LITERAL.fullmatch(text):
+    if blob := _BLOB_LITERAL_PATTERN.fullmatch(text):
         return bytes.fromhex(blob[1])
-    if quoted := _STRING_LITERAL.fullmatch(text):
+    if quoted := _STRING_LITERAL_PATTERN.fullmatch(text):
         return quoted[1].replace("''", "'")
-    if not is_text and _INTEGER_LITERAL.fullmatch(text) and -(1 << 63) <= int(text) < 1 << 63:
+    if not is_text and _INTEGER_LITERAL_PATTERN.fullmatch(text) and -(1 << 63) <= int(text) < 1 << 63:
         return int(text)
-    return float(text) if not is_text and _REAL_LITERAL.fullmatch(text) else text
+    return float(text) if not is_text and _REAL_LITERAL_PATTERN.fullmatch(text) else text
 
 
-def display_value(value: Value) -> str:
+def format_value_for_grid(value: Value) -> str:
     """Return the text that a grid cell shows for a SQLite value.
 
     Numbers are sent to the browser as text too, because JavaScript rounds integers beyond 2^53.
@@ -51,7 +53,7 @@ def display_value(value: Value) -> str:
     return repr(value).title() if math.isinf(value) else repr(value)
 
 
-def editable_text(value: Value, *, is_text: bool) -> str | None:
+def format_value_for_editing(value: Value, *, is_text: bool) -> str | None:
     """Return the text for editing a value in a grid cell, or None if a text field cannot hold the value.
 
     `parse_cell_input` turns the text back into exactly this value.
@@ -59,8 +61,8 @@ def editable_text(value: Value, *, is_text: bool) -> str | None:
     if isinstance(value, str | bytes) and len(value) > MAX_CELL_LENGTH:
         return None
     if not isinstance(value, str):
-        return display_value(value)
-    if _UNEDITABLE_CHARACTERS.search(value):
+        return format_value_for_grid(value)
+    if _UNEDITABLE_CHARACTER_PATTERN.search(value):
         return None
     return (
         value if parse_cell_input(value, is_text=is_text) == value else "'" + value.replace("'", "''") + "'"
@@ -74,6 +76,6 @@ def value_type_name(value: Value) -> str:
     return "text" if isinstance(value, str) else "blob" if isinstance(value, bytes) else "number"
 
 
-def sort_key(value: Value) -> tuple[int, int | float | str | bytes]:
+def sqlite_value_sort_key(value: Value) -> tuple[int, int | float | str | bytes]:
     """Return a key that orders values as SQLite's BINARY collation does."""
     return ("null", "number", "text", "blob").index(value_type_name(value)), 0 if value is None else value

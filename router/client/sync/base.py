@@ -14,10 +14,10 @@ from raylite.policies.query import Statement as SqlStatement
 from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.background import background
 from raylite.router.execution.parameters import resolve_timeout_seconds, validate_batch_size
-from raylite.router.execution.results import TimedResponse
+from raylite.router.execution.results import TimedQueryResponse
 from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.features.calls.query_executor import FunctionQueryExecutor, run_without_event_loop
-from raylite.router.query.write import WritePermit
+from raylite.router.query.write import RevocableWritePermit
 
 ResultT = TypeVar("ResultT")
 MIN_TIMEOUT_SECONDS = 0.001
@@ -37,7 +37,9 @@ class BlockingHandle:
         return resolve_timeout_seconds(timeout, self._seconds, self._asker.config)
 
     def _run_blocking(
-        self, ask: Callable[[float, WritePermit], Coroutine[object, object, ResultT]], timeout: float | None
+        self,
+        ask: Callable[[float, RevocableWritePermit], Coroutine[object, object, ResultT]],
+        timeout: float | None,
     ) -> ResultT:
         """Run the coroutine function `ask`, which sends a query other than COMMIT, and block for its result.
 
@@ -48,7 +50,7 @@ class BlockingHandle:
             Unreachable: There was no transaction, and no write was sent.
             OutcomeUnknown: There was no transaction, and a write was sent.
         """
-        seconds, permit = self._resolve_timeout(timeout), WritePermit()
+        seconds, permit = self._resolve_timeout(timeout), RevocableWritePermit()
         if isinstance(self._asker, FunctionQueryExecutor):
             return run_without_event_loop(ask(seconds, permit))
         try:
@@ -64,8 +66,8 @@ class BlockingHandle:
             raise
 
     async def _run_query_async(
-        self, mode: Mode, texts: Sequence[SqlStatement], seconds: float, permit: WritePermit
-    ) -> TimedResponse:
+        self, mode: Mode, texts: Sequence[SqlStatement], seconds: float, permit: RevocableWritePermit
+    ) -> TimedQueryResponse:
         return await self._asker.run_query(mode, validate_batch_size(texts), seconds, permit)
 
 

@@ -26,7 +26,11 @@ from raylite.router.client.sync.transaction import Transaction
 from raylite.router.execution.background import background, run_read_only_coroutine
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.results import Result, results_from_response
-from raylite.router.features.feed.settings import alter_feed, build_retention_change, validate_table_names
+from raylite.router.features.feed.settings import (
+    alter_change_feed_settings,
+    build_retention_change,
+    validate_table_names,
+)
 from raylite.router.features.files.tables.options import Loaded
 from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback
 
@@ -465,7 +469,9 @@ class Database(DatabaseOrSession):
             StatementError: A table does not exist.
             NotAllowed: A name belongs to a view, a virtual table or a table with a VIRTUAL generated column.
         """
-        self._alter_change_feed(FeedSettingsChange(enable=validate_table_names((table, *tables))), timeout)
+        self._alter_change_feed(
+            FeedSettingsChange(tables_to_enable=validate_table_names((table, *tables))), timeout
+        )
 
     def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Stop recording the changes of some tables. The changes that were recorded stay readable.
@@ -478,7 +484,9 @@ class Database(DatabaseOrSession):
         Raises:
             StatementError: A table does not exist, and was never in the feed.
         """
-        self._alter_change_feed(FeedSettingsChange(disable=validate_table_names((table, *tables))), timeout)
+        self._alter_change_feed(
+            FeedSettingsChange(tables_to_disable=validate_table_names((table, *tables))), timeout
+        )
 
     def set_change_retention(
         self,
@@ -500,7 +508,7 @@ class Database(DatabaseOrSession):
         self._alter_change_feed(build_retention_change(keep_seconds, keep_bytes), timeout)
 
     def _alter_change_feed(self, alteration: FeedSettingsChange, timeout: float | None) -> None:
-        self._run_blocking(partial(alter_feed, self._asker, alteration), timeout)
+        self._run_blocking(partial(alter_change_feed_settings, self._asker, alteration), timeout)
 
     def create_vector_index(
         self,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raylite.router.client.statements import AsyncPast
-from raylite.router.client.sync.queries import Queries
+from raylite.router.client.sync.queries import BlockingQueryMethods
 from raylite.router.client.sync.statement import Statement
 from raylite.router.execution.results import Result
 
 
-class Past(Queries):
+class Past(BlockingQueryMethods):
     """A read-only view of a database at an earlier point in its history, created by `Database.at`.
 
     Attributes:

@@ -19,7 +19,7 @@ from raylite.router.execution.results import Result
 from raylite.router.features.vectors.search import build_search_statement, translate_vector_search_errors
 
 
-class Queries(BlockingHandle):
+class BlockingQueryMethods(BlockingHandle):
     """The base class of the objects that run SQL."""
 
     def execute(self, sql: str, params: Parameters = (), *, timeout: float | None = None) -> Result:

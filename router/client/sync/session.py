@@ -13,20 +13,20 @@ from raylite.policies.query import Statement as SqlStatement
 from raylite.router.client.deprecated import query_mode_from_deprecated_args
 from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.sync.base import MIN_TIMEOUT_SECONDS
-from raylite.router.client.sync.queries import Queries
+from raylite.router.client.sync.queries import BlockingQueryMethods
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
 from raylite.router.execution.background import run_read_only_coroutine
 from raylite.router.execution.results import Result
-from raylite.router.features.calls.request import FunctionCall
+from raylite.router.features.calls.request import RemoteFunctionCall
 from raylite.router.features.feed.settings import FeedInfo, read_feed_info, validate_table_names
 from raylite.router.features.feed.snapshot import Snapshot, take_snapshot
 from raylite.router.features.feed.streams import Changes
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 
-class DatabaseOrSession(Queries):
+class DatabaseOrSession(BlockingQueryMethods):
     """The methods that `Database` and `Session` share: they read the change feed and call functions."""
 
     def changes(
@@ -112,10 +112,16 @@ class DatabaseOrSession(Queries):
 
     @overload
     def call(
-        self, function: Callable[..., Coroutine[Any, Any, T]], /, *args: object, timeout: float | None = None
-    ) -> T: ...
+        self,
+        function: Callable[..., Coroutine[Any, Any, ResultT]],
+        /,
+        *args: object,
+        timeout: float | None = None,
+    ) -> ResultT: ...
     @overload
-    def call(self, function: Callable[..., T], /, *args: object, timeout: float | None = None) -> T: ...
+    def call(
+        self, function: Callable[..., ResultT], /, *args: object, timeout: float | None = None
+    ) -> ResultT: ...
     def call(self, function: Callable[..., Any], /, *args: object, timeout: float | None = None) -> Any:
         """Run `function(tx, *args)` in one transaction on the primary's node, and return its result.
 
@@ -160,7 +166,7 @@ class DatabaseOrSession(Queries):
             assert db.call(take, 1, 2) == 1
             ```
         """
-        call = FunctionCall(function, args)
+        call = RemoteFunctionCall(function, args)
         return call.unpack_result(self._run_blocking(partial(call.send, self._asker), timeout))
 
 

@@ -17,7 +17,7 @@ from raylite.router.execution.parameters import Parameters, build_executemany_st
 from raylite.router.execution.results import (
     Result,
     Row,
-    TimedResponse,
+    TimedQueryResponse,
     empty_result,
     first_row_or_value,
     results_from_response,
@@ -268,7 +268,7 @@ class Statement(BlockingHandle):
         text = self._inner.text_for(self._asker.database_id)
         return LiveQuery(self._asker, text, self._resolve_timeout(timeout), idle_timeout)
 
-    def _execute(self, timeout: float | None) -> TimedResponse:
+    def _execute(self, timeout: float | None) -> TimedQueryResponse:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
         seconds = (
             self._seconds if timeout is None else self._resolve_timeout(timeout)

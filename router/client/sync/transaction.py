@@ -13,13 +13,13 @@ from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as SqlStatement
 from raylite.router.client.sessions import AsyncTransaction
 from raylite.router.client.sync.base import call_soon_in_background
-from raylite.router.client.sync.queries import Queries
+from raylite.router.client.sync.queries import BlockingQueryMethods
 from raylite.router.client.sync.statement import Statement
 from raylite.router.execution.background import background
 from raylite.router.execution.results import Result
 
 
-class Transaction(Queries):
+class Transaction(BlockingQueryMethods):
     """An interactive, serializable transaction, created by `Database.transaction` or `Session.transaction`.
 
     As a context manager, the transaction commits at the end of the block, or rolls back if the block raises an
@@ -37,15 +37,15 @@ class Transaction(Queries):
 
     def __init__(self, inner: AsyncTransaction, seconds: float) -> None:
         super().__init__(inner.asker, seconds)
-        self._inner = inner
+        self._async_transaction = inner
 
     def __repr__(self) -> str:
-        return repr(self._inner)
+        return repr(self._async_transaction)
 
     def __del__(self) -> None:
         """Roll back an abandoned transaction at once, because other writes wait for it."""
-        if not self._inner.is_over:
-            call_soon_in_background(self._inner.leave)
+        if not self._async_transaction.is_over:
+            call_soon_in_background(self._async_transaction.leave)
 
     def __enter__(self) -> Self:
         return self
@@ -53,8 +53,8 @@ class Transaction(Queries):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._inner.is_over:
-            self._inner.asker.raise_if_failed_after_commit(error)
+        if self._async_transaction.is_over:
+            self._async_transaction.asker.raise_if_failed_after_commit(error)
         elif kind is None:
             self.commit()
         else:
@@ -65,7 +65,7 @@ class Transaction(Queries):
 
         See `Database.prepare` for the arguments and errors.
         """
-        return Statement(self._inner.prepare(sql), self._seconds)
+        return Statement(self._async_transaction.prepare(sql), self._seconds)
 
     def batch(self, statements: Iterable[Statement | str], *, timeout: float | None = None) -> list[Result]:
         """Run several statements atomically in this transaction, and return one result for each statement.
@@ -93,7 +93,8 @@ class Transaction(Queries):
         """
         seconds = self._resolve_timeout(timeout)
         background.run(
-            self._inner.commit(timeout=seconds), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
+            self._async_transaction.commit(timeout=seconds),
+            seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS,
         )
 
     def rollback(self) -> None:
@@ -101,9 +102,9 @@ class Transaction(Queries):
         if (
             background.is_caller_on_loop_thread
         ):  # called by a finalizer, which can interrupt any code on the loop
-            background.loop.call_soon(self._inner.leave)
+            background.loop.call_soon(self._async_transaction.leave)
             return
         try:
-            background.run(self._inner.rollback(), limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
+            background.run(self._async_transaction.rollback(), limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
         except OutcomeUnknown:  # the loop is blocked or has ended; without COMMIT, nothing is applied
-            call_soon_in_background(self._inner.leave)
+            call_soon_in_background(self._async_transaction.leave)

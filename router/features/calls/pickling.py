@@ -30,7 +30,7 @@ _initial_attribute_names_by_class: Final[WeakKeyDictionary[type, frozenset[str]]
 """The names of the attributes that each unpickled class had before its pickled attributes were set."""
 
 
-def pickle_request(value: object, *, with_own_code: bool) -> bytes:
+def pickle_function_or_arguments(value: object, *, with_own_code: bool) -> bytes:
     """Pickle the function or the arguments of a `Database.call`.
 
     With `with_own_code`, functions and classes from the user's own modules are pickled by value instead of
@@ -41,7 +41,7 @@ def pickle_request(value: object, *, with_own_code: bool) -> bytes:
     return file.getvalue()
 
 
-def pickle_response(value: object) -> bytes:
+def pickle_result_or_exception(value: object) -> bytes:
     """Pickle a function's result or exception."""
     if type(value) in TYPES_NOT_NEEDING_CLOUDPICKLE:
         return pickle.dumps(value)

@@ -9,11 +9,11 @@ from raylite.policies.config import Config
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement, error_from_failure
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.execution.results import TimedResponse
+from raylite.router.execution.results import TimedQueryResponse
 from raylite.router.execution.session_order import last_rowid_and_changes_after_query
 from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.query.router import Router
-from raylite.router.query.write import WritePermit
+from raylite.router.query.write import RevocableWritePermit
 
 ResultT = TypeVar("ResultT")
 BlockingQuerySender = Callable[
@@ -49,7 +49,7 @@ class FunctionQueryExecutor(TransactionExecutor):
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
-    ) -> TimedResponse:
+    ) -> TimedQueryResponse:
         """Send a query to the primary, block until it responds, and return the response.
 
         The name comes from `QueryExecutor`. This implementation also runs writes, and never returns None.
@@ -61,15 +61,15 @@ class FunctionQueryExecutor(TransactionExecutor):
             self.last_rowid_and_changes = last_rowid_and_changes_after_query(
                 Query("", mode, statements, "", 0.0), answer, self.last_rowid_and_changes
             )
-        return TimedResponse(answer, 1, 0.0)
+        return TimedQueryResponse(answer, 1, 0.0)
 
     async def run_query(
         self,
         mode: Mode,
         statements: tuple[Statement, ...],
         seconds: float | None,
-        permit: WritePermit | None = None,
-    ) -> TimedResponse:
+        permit: RevocableWritePermit | None = None,
+    ) -> TimedQueryResponse:
         """Run a query without suspending the coroutine. See `QueryExecutor.run_query`."""
         return self.try_read_on_calling_thread(
             mode, statements, resolve_timeout_seconds(seconds, self.config.max_query_seconds, self.config)

@@ -16,8 +16,8 @@ from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, Pa
 from raylite.policies.features.calls import (
     PYTHON_VERSION,
     Call,
-    CallFailure,
-    CallOutput,
+    FunctionCallFailure,
+    FunctionCallOutput,
     placeholder_sql_for_function_call,
 )
 from raylite.policies.query import Answer, Mode, Statement, error_from_failure
@@ -32,9 +32,9 @@ from raylite.router.features.calls.captures import (
     are_same_captured_objects,
     collect_captured_objects,
 )
-from raylite.router.features.calls.pickling import TYPES_NOT_NEEDING_CLOUDPICKLE, pickle_request
-from raylite.router.query.ports import Reply
-from raylite.router.query.write import WritePermit
+from raylite.router.features.calls.pickling import TYPES_NOT_NEEDING_CLOUDPICKLE, pickle_function_or_arguments
+from raylite.router.query.ports import QueryReply
+from raylite.router.query.write import RevocableWritePermit
 
 _MAX_CACHED_PICKLE_BYTES: Final = 256 << 10
 _MAX_FUNCTION_NAME_CHARACTERS: Final = 200
@@ -47,11 +47,11 @@ class _PickledFunction(NamedTuple):
     captured_objects: CapturedObjects | None = None
 
 
-_pickle_cache: Final[dict[int, _PickledFunction]] = {}
+_pickled_function_cache: Final[dict[int, _PickledFunction]] = {}
 """The latest pickle of each function, by the identity of its code object."""
 
 
-class FunctionCall:
+class RemoteFunctionCall:
     """One `Database.call` request: a function and its arguments, pickled when this object is created.
 
     Raises:
@@ -89,8 +89,8 @@ class FunctionCall:
             raise LimitExceeded(what, size, limits.CALL_BYTES, "bytes", "Pass less data, or `load` it first.")
 
     async def send(
-        self, asker: QueryExecutor, seconds: float | None, permit: WritePermit | None = None
-    ) -> Reply:
+        self, asker: QueryExecutor, seconds: float | None, permit: RevocableWritePermit | None = None
+    ) -> QueryReply:
         """Send the pickled function and arguments to the primary, which runs the function.
 
         See `QueryExecutor.run_query`.
@@ -114,7 +114,7 @@ class FunctionCall:
             build(asker.database_id, Mode.RUN, statements, "", left, True), permit
         )
 
-    def unpack_result(self, reply: Reply) -> Any:
+    def unpack_result(self, reply: QueryReply) -> Any:
         """Return the remote function's result from the primary's reply, or raise its exception.
 
         First print what the function wrote to stdout and stderr.
@@ -122,14 +122,14 @@ class FunctionCall:
         answer = reply.answer
         if not isinstance(answer, Answer):
             error = error_from_failure(answer)
-            if isinstance(answer, CallFailure):
+            if isinstance(answer, FunctionCallFailure):
                 _print_function_output(answer.output)
                 if (raised := _unpickle_exception(answer.output.pickled)) is not None:
                     if error.may_have_applied and find_error_claiming_no_writes(raised) is not None:
                         raise error from raised
                     raise raised from error
             raise error
-        returned = CallOutput.from_rows(answer.results[0])
+        returned = FunctionCallOutput.from_rows(answer.results[0])
         _print_function_output(returned)
         try:
             return pickle.loads(returned.pickled)
@@ -141,7 +141,7 @@ class FunctionCall:
             raise FunctionError(self._function_name, reason) from error
 
     def _pickle_function_cached(self, function: Callable[..., object], key: int) -> _PickledFunction:
-        captures, known = collect_captured_objects(function), _pickle_cache.get(key)
+        captures, known = collect_captured_objects(function), _pickled_function_cache.get(key)
         if known is not None and are_same_captured_objects(known.captured_objects, captures):
             return known
         code = self._pickle_function(function, with_own_code=True)._replace(captured_objects=captures)
@@ -149,9 +149,9 @@ class FunctionCall:
         if len(code.pickle_bytes) <= _MAX_CACHED_PICKLE_BYTES and are_same_captured_objects(
             captures, collect_captured_objects(function)
         ):
-            if len(_pickle_cache) >= MAX_CACHED_FUNCTIONS:
-                _pickle_cache.clear()
-            _pickle_cache[key] = code
+            if len(_pickled_function_cache) >= MAX_CACHED_FUNCTIONS:
+                _pickled_function_cache.clear()
+            _pickled_function_cache[key] = code
         return code
 
     def _pickle_function(self, function: Callable[..., object], *, with_own_code: bool) -> _PickledFunction:
@@ -180,7 +180,7 @@ class _UnpicklableError(Exception):
 
 def _pickle_or_raise(what: str, value: object, with_own_code: bool) -> bytes:
     try:
-        return pickle_request(value, with_own_code=with_own_code)
+        return pickle_function_or_arguments(value, with_own_code=with_own_code)
     except NotAllowed:
         raise
     except Exception as error:  # a class can raise anything while it is pickled
@@ -195,7 +195,7 @@ def _unpickle_exception(pickled: bytes) -> Exception | None:
     return None
 
 
-def _print_function_output(returned: CallOutput) -> None:
+def _print_function_output(returned: FunctionCallOutput) -> None:
     for data, stream in ((returned.stdout, sys.stdout), (returned.stderr, sys.stderr)):
         if data and stream is not None:
             with contextlib.suppress(OSError, ValueError):  # a closed stream must not hide a commit

@@ -25,7 +25,7 @@ class TableFilter:
     """
 
     def __init__(self, tables: Iterable[str]) -> None:
-        self._tables = {casefold_table_name(name) for name in tables}
+        self._selected_table_names = {casefold_table_name(name) for name in tables}
         self._last_change_not_yet_returned: Change | None = None
         self.cursor = ""
 
@@ -50,9 +50,9 @@ class TableFilter:
         return passed
 
     def _is_from_selected_table(self, change: Change) -> bool:
-        if not self._tables or casefold_table_name(change.table) in self._tables:
+        if not self._selected_table_names or casefold_table_name(change.table) in self._selected_table_names:
             return True
         former = (
             change.old["name"] if change.op == "schema" and change.old else None
         )  # it differs in a rename
-        return isinstance(former, str) and casefold_table_name(former) in self._tables
+        return isinstance(former, str) and casefold_table_name(former) in self._selected_table_names

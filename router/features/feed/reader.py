@@ -10,14 +10,14 @@ import msgspec
 
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import ChangeCursorError, Corrupt, ParameterError, StatementError
 from raylite.policies.features.feed import (
     ALL_CHANGES_CONSUMED,
     CHANGES_TABLE,
     FEED_TABLE_PREFIX,
+    ChangeFeedEntry,
     FeedCursor,
-    FeedEntry,
     FeedTable,
     RecordingGapEntry,
     RowChangeEntry,
@@ -58,7 +58,7 @@ If the second parameter is true, the first row's body is left out.
 
 Without a position, the page starts at the last row of the oldest transaction, because its first rows are trimmed.
 """
-_FEED_ENTRIES_DECODER: Final = msgspec.msgpack.Decoder(list[FeedEntry])
+_FEED_ENTRIES_DECODER: Final = msgspec.msgpack.Decoder(list[ChangeFeedEntry])
 _CURSOR_TOO_OLD_REASON: Final = "is too old: the changes after it were trimmed"
 _CURSOR_NOT_IN_HISTORY_REASON: Final = (
     "is not in the database's history, which was replaced by a restore or an import"
@@ -119,9 +119,9 @@ class FeedReader:
         self, asker: QueryExecutor, after: str | None, *, follow: bool, seconds: float | None
     ) -> None:
         self._query_executor, self._waits_for_new_changes, self._timeout_seconds = asker, follow, seconds
-        self._database_history_id = initial_bookmark(asker.database_id).history
-        self._cursor = None if after is None else FeedCursor.parse(after)
-        if self._cursor is not None and self._cursor.history_id != self._database_history_id:
+        self._database_history_id = empty_log_bookmark(asker.database_id).history
+        self._feed_cursor = None if after is None else FeedCursor.parse(after)
+        if self._feed_cursor is not None and self._feed_cursor.database_id_hash != self._database_history_id:
             raise ChangeCursorError(str(after), f"belongs to another database than {asker.router.name!r}")
         self._partial_encoded_changes: list[bytes] = []
         self._last_feed_position_to_read = math.inf
@@ -149,8 +149,12 @@ class FeedReader:
 
         The list can be empty even if more pages follow.
         """
-        cursor = self._cursor
-        start = (cursor.position, cursor.changes_consumed == ALL_CHANGES_CONSUMED) if cursor else (None, True)
+        cursor = self._feed_cursor
+        start = (
+            (cursor.position, cursor.changes_consumed_in_record == ALL_CHANGES_CONSUMED)
+            if cursor
+            else (None, True)
+        )
         page = Statement(_SELECT_FEED_PAGE_SQL, start, is_own=True)
         while True:
             answer = await self._query_feed_or_raise(_FEED_POSITION_RANGE_QUERY, page)
@@ -173,13 +177,13 @@ class FeedReader:
         return changes
 
     async def _query_feed_or_raise(self, *statements: Statement) -> Answer:
-        answer = await query_feed(self._query_executor, statements, self._timeout_seconds)
+        answer = await query_change_feed_tables(self._query_executor, statements, self._timeout_seconds)
         if answer is not None:
             return answer
-        if self._cursor is None:
+        if self._feed_cursor is None:
             raise feed_not_enabled_error(self._query_executor)
         advice = "Enable the change feed again, take a new snapshot, and continue from its cursor."
-        raise ChangeCursorError(str(self._cursor), _CURSOR_NOT_IN_HISTORY_REASON, advice)
+        raise ChangeCursorError(str(self._feed_cursor), _CURSOR_NOT_IN_HISTORY_REASON, advice)
 
     async def _wait_for_next_commit(self, until: float) -> bool:
         """Wait for a commit that may have added changes to the feed since the last read.
@@ -210,10 +214,14 @@ class FeedReader:
             if row.encoded_changes:
                 parts.append(row.encoded_changes)
             if parts and not row.continues_in_next_row:
-                skipped = self._cursor.changes_consumed if self._cursor and row is rows[0] else 0
+                skipped = (
+                    self._feed_cursor.changes_consumed_in_record
+                    if self._feed_cursor and row is rows[0]
+                    else 0
+                )
                 changes += self._decode_changes(b"".join(parts), row)[skipped:]
                 parts = []
-        self._cursor = FeedCursor(
+        self._feed_cursor = FeedCursor(
             self._database_history_id, rows[-1].position, ALL_CHANGES_CONSUMED, rows[-1].transaction_id
         )
         self._partial_encoded_changes = parts
@@ -239,7 +247,7 @@ class FeedReader:
         return changes
 
 
-async def query_feed(
+async def query_change_feed_tables(
     asker: QueryExecutor, statements: Sequence[Statement], seconds: float | None
 ) -> Answer | None:
     """Run queries on the change feed's tables in one snapshot. Return None if the database has no feed."""
@@ -276,7 +284,7 @@ def _invalid_cursor_reason(cursor: FeedCursor, rows: Sequence[_FeedRow], oldest:
 
 
 def _changes_from_feed_entries(
-    entries: Sequence[FeedEntry],
+    entries: Sequence[ChangeFeedEntry],
 ) -> Iterator[tuple[str, ChangeOperation, ValuesByColumnName | None, ValuesByColumnName | None, str]]:
     table, columns = "", list[str]()
     for entry in entries:

@@ -14,7 +14,7 @@ from raylite.policies.query import Mode, Statement
 from raylite.router.execution.askers import QueryExecutor
 from raylite.router.execution.conversion import type_name
 from raylite.router.features.feed.snapshot import read_feed_state
-from raylite.router.query.write import WritePermit
+from raylite.router.query.write import RevocableWritePermit
 
 
 class FeedInfo(msgspec.Struct, frozen=True):
@@ -44,11 +44,11 @@ async def read_feed_info(asker: QueryExecutor, seconds: float | None = None) -> 
     return FeedInfo(tables, settings.absent, settings.keep_seconds, settings.keep_bytes, size, cursor)
 
 
-async def alter_feed(
+async def alter_change_feed_settings(
     asker: QueryExecutor,
     alteration: FeedSettingsChange,
     seconds: float | None,
-    permit: WritePermit | None = None,
+    permit: RevocableWritePermit | None = None,
 ) -> None:
     """Change the settings of a database's change feed, by sending an ordinary write to the primary."""
     statement = Statement(ALTER_FEED_SQL, (msgspec.json.encode(alteration).decode(),))

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, cast
 import msgspec
 
 from raylite.policies import limits
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import ParameterError, StatementError, Unreachable
 from raylite.policies.features.feed import (
     ALL_CHANGES_CONSUMED,
@@ -26,14 +26,18 @@ from raylite.router.execution.background import run_read_only_coroutine
 from raylite.router.execution.cursors import AsyncRowStream, RowBatch, open_row_stream
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.results import Row
-from raylite.router.features.feed.reader import ValuesByColumnName, feed_not_enabled_error, query_feed
+from raylite.router.features.feed.reader import (
+    ValuesByColumnName,
+    feed_not_enabled_error,
+    query_change_feed_tables,
+)
 
 _FEED_STATE_SQL: Final = f"""
     SELECT position, txn, (SELECT settings FROM {SETTINGS_TABLE}),
         position - (SELECT min(position) FROM {CHANGES_TABLE})
     FROM {CHANGES_TABLE} WHERE position = (SELECT max(position) FROM {CHANGES_TABLE})
 """
-_SNAPSHOT_SQL: Final = f"{_FEED_STATE_SQL} -- and the rows of a snapshot"
+_START_FEED_SNAPSHOT_SQL: Final = f"{_FEED_STATE_SQL} -- and the rows of a snapshot"
 """The query that starts a snapshot of the change feed's tables.
 
 Its SQL differs from `_FEED_STATE_SQL`, because query statistics and the choice of connection depend on the SQL text.
@@ -45,20 +49,20 @@ class FeedState(NamedTuple):
     """The change feed's settings, the cursor that points to its end, and its size in bytes."""
 
     settings: FeedSettings
-    cursor: str
+    end_of_feed_cursor: str
     size_bytes: int
 
 
 async def read_feed_state(asker: QueryExecutor, seconds: float | None) -> FeedState | None:
     """Return the state of the feed, or None if it was never enabled."""
-    answer = await query_feed(asker, [Statement(_FEED_STATE_SQL, is_own=True)], seconds)
+    answer = await query_change_feed_tables(asker, [Statement(_FEED_STATE_SQL, is_own=True)], seconds)
     return None if answer is None else _parse_feed_state_row(asker, answer.results[0].rows[0])
 
 
 def _parse_feed_state_row(asker: QueryExecutor, row: Sequence[Value]) -> FeedState:
     position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row)
     cursor = FeedCursor(
-        initial_bookmark(asker.database_id).history, position, ALL_CHANGES_CONSUMED, transaction
+        empty_log_bookmark(asker.database_id).history, position, ALL_CHANGES_CONSUMED, transaction
     )
     return FeedState(msgspec.json.decode(settings, type=FeedSettings), str(cursor), size)
 
@@ -74,8 +78,8 @@ class AsyncSnapshot(AsyncioIterator):
     def __init__(
         self, stream: AsyncRowStream, tables: Sequence[FeedTable], cursor: str, first: RowBatch
     ) -> None:
-        self._stream, self._buffered_rows = stream, deque(first)
-        self._tables, self._current_table_index = tables, -1
+        self._row_stream, self._buffered_rows = stream, deque(first)
+        self._table_definitions, self._current_table_index = tables, -1
         self.cursor = cursor
         self.tables: dict[str, ValuesByColumnName] = {one.name: msgspec.structs.asdict(one) for one in tables}
 
@@ -90,15 +94,15 @@ class AsyncSnapshot(AsyncioIterator):
 
     async def fill(self) -> None:
         """Internal: fetch batches until a row is ready or the snapshot has ended."""
-        while not self._has_buffered_row() and (batch := await anext(self._stream, None)):
+        while not self._has_buffered_row() and (batch := await anext(self._row_stream, None)):
             self._buffered_rows += batch
 
     def take(self) -> tuple[str, Row] | None:
         """Internal: return the next row that was fetched, or None."""
         if not self._has_buffered_row():
             return None
-        self._stream.note_use()
-        table = self._tables[self._current_table_index]
+        self._row_stream.note_use()
+        table = self._table_definitions[self._current_table_index]
         return table.name, dict(zip(table.columns, self._buffered_rows.popleft(), strict=True))
 
     def _has_buffered_row(self) -> bool:
@@ -111,7 +115,7 @@ class AsyncSnapshot(AsyncioIterator):
     async def close(self) -> None:
         """Discard the unread rows. See `Snapshot.close`."""
         self._buffered_rows.clear()
-        await self._stream.close()
+        await self._row_stream.close()
 
 
 class Snapshot(BlockingIterator):
@@ -155,19 +159,19 @@ async def take_snapshot(asker: QueryExecutor, names: Sequence[str], seconds: flo
     for _ in range(_MAX_SNAPSHOT_ATTEMPTS):
         if state is None:
             raise feed_not_enabled_error(asker)
-        tables = _selected_tables(state.settings, names)
-        select = Statement(_SNAPSHOT_SQL, is_own=True, tables=tuple(one.name for one in tables))
+        tables = _find_feed_tables_by_name(state.settings, names)
+        select = Statement(_START_FEED_SNAPSHOT_SQL, is_own=True, tables=tuple(one.name for one in tables))
         try:
             stream = await open_row_stream(asker, select, seconds)
         except StatementError:
             state = await read_feed_state(asker, seconds)
-            if state is not None and _selected_tables(state.settings, names) == tables:
+            if state is not None and _find_feed_tables_by_name(state.settings, names) == tables:
                 raise
             continue
         first = await anext(stream)
         state = _parse_feed_state_row(asker, first[0])
-        if _selected_tables(state.settings, names) == tables:
-            return AsyncSnapshot(stream, tables, state.cursor, first[1:])
+        if _find_feed_tables_by_name(state.settings, names) == tables:
+            return AsyncSnapshot(stream, tables, state.end_of_feed_cursor, first[1:])
         await stream.close()
     raise Unreachable(
         f"database {asker.router.name!r}",
@@ -176,7 +180,7 @@ async def take_snapshot(asker: QueryExecutor, names: Sequence[str], seconds: flo
     )
 
 
-def _selected_tables(settings: FeedSettings, names: Sequence[str]) -> list[FeedTable]:
+def _find_feed_tables_by_name(settings: FeedSettings, names: Sequence[str]) -> list[FeedTable]:
     tables = {casefold_table_name(one.name): one for one in settings.tables}
     for name in names:
         if casefold_table_name(name) not in tables:

@@ -31,7 +31,7 @@ class _ChangeIteratorBase:
         if idle_timeout is not None and not (is_number and idle_timeout >= 0):
             raise ParameterError(f"idle_timeout must be None or a number of seconds, not {idle_timeout!r}")
         seconds = None if timeout is None else resolve_timeout_seconds(timeout, 0.0, asker.config)
-        self._reader = FeedReader(asker, after, follow=follow, seconds=seconds)
+        self._feed_reader = FeedReader(asker, after, follow=follow, seconds=seconds)
         self._database_name = asker.router.name
         self._idle_timeout_seconds = math.inf if idle_timeout is None else idle_timeout
         self._buffered_changes: deque[Change] = deque()
@@ -55,7 +55,7 @@ class _ChangeIteratorBase:
     @property
     def served_by(self) -> str:
         """The name of the primary or replica that served the latest read, or `""` before the first."""
-        return self._reader.served_by
+        return self._feed_reader.served_by
 
     async def _fill_buffer_if_empty(self, seconds: float) -> None:
         """If no change is buffered, read more from the feed. Wait at most `seconds`, or until `close` is called."""
@@ -63,7 +63,7 @@ class _ChangeIteratorBase:
             await self._next_change_waiter.wait(partial(self._read_into_buffer, seconds))
 
     async def _read_into_buffer(self, seconds: float) -> None:
-        self._buffered_changes += await self._reader.read(seconds)
+        self._buffered_changes += await self._feed_reader.read(seconds)
 
     def _take_buffered_change(self) -> Change | None:
         if self._next_change_waiter.is_closed or not self._buffered_changes:
@@ -109,7 +109,7 @@ class AsyncChanges(_ChangeIteratorBase, AsyncioIterator):
 
     async def start(self) -> None:
         """Internal: read the first page without waiting for a change, so that a bad cursor raises now."""
-        self._buffered_changes += await self._reader.read_page()
+        self._buffered_changes += await self._feed_reader.read_page()
 
     async def read(self, seconds: float) -> list[Change]:
         """Internal: return the next changes. The list is empty at the end, or if there is none within `seconds`."""

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from raylite.actors.platform.stop import CancellationToken
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.table_load import ColumnType, TableLoad
-from raylite.policies.features.transfer import ImportCommitted, TransferFormat
-from raylite.policies.query import InternalSqlText, Mode
+from raylite.policies.features.table_load import BulkLoadTarget, ColumnType
+from raylite.policies.features.transfer import ImportCommittedReply, TransferFormat
+from raylite.policies.query import Mode, RayliteGeneratedSql
 from raylite.policies.session import FIRST_PRIMARY, initial_session_state
 from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.execution.askers import PrimaryAsker, run_internal_select
@@ -53,13 +53,15 @@ async def load_table(
             partial(_encode_source_to_upload_file, source, options, encoder, upload, stop, report), stop
         )
         columns = encoder.column_types()
-        imported = await _upload_rows_to_primary(asker, upload, TableLoad(table, columns), stop, progress)
-    return build_load_result(target, columns, encoder.rows, notes, imported)
+        imported = await _upload_rows_to_primary(
+            asker, upload, BulkLoadTarget(table, columns), stop, progress
+        )
+    return build_load_result(target, columns, encoder.encoded_row_count, notes, imported)
 
 
 async def load_from_staging_table(
-    asker: PrimaryAsker, staged: TableLoad, timeout: float | None
-) -> ImportCommitted:
+    asker: PrimaryAsker, staged: BulkLoadTarget, timeout: float | None
+) -> ImportCommittedReply:
     """Have the primary move the rows of a staging table into the target table. Repeating the call changes nothing."""
     with temporary_folder() as folder:
         return await _upload_rows_to_primary(
@@ -79,7 +81,7 @@ def build_load_result(
     columns: dict[str, ColumnType],
     rows: int,
     notes: Sequence[str],
-    imported: ImportCommitted,
+    imported: ImportCommittedReply,
 ) -> Loaded:
     """Build the `Loaded` summary that `Database.load` returns.
 
@@ -115,7 +117,7 @@ async def export_table(
         raise ParameterError(f"there is no table {target.table_name!r} to export")
     session = new_session_on_same_database(asker, initial_session_state(FIRST_PRIMARY))
     statement = build_validated_statement(
-        Mode.RUN, InternalSqlText(f"SELECT * FROM {quote_identifier(target.table_name)}")
+        Mode.RUN, RayliteGeneratedSql(f"SELECT * FROM {quote_identifier(target.table_name)}")
     )
     with TableExportFile(path, table_format, stop) as output:
         async with await open_row_stream(session, statement, max(stop.seconds_left, 0.001)) as rows:
@@ -159,10 +161,10 @@ def _encode_source_to_upload_file(
 async def _upload_rows_to_primary(
     asker: PrimaryAsker,
     upload: Path,
-    trailer: TableLoad,
+    trailer: BulkLoadTarget,
     stop: CancellationToken,
     progress: ProgressCallback | None,
-) -> ImportCommitted:
+) -> ImportCommittedReply:
     await run_on_thread(partial(append_table_metadata_trailer, upload, trailer), stop)
     importer = Importer(asker.router, asker.database_id, stop, progress or (lambda step: None))
     return await importer.upload_and_apply(upload, TransferFormat.ROWS)

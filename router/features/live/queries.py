@@ -17,15 +17,15 @@ from msgspec.structs import replace
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
-from raylite.policies.features.watch import results_digest
-from raylite.policies.query import Statement, Watch
+from raylite.policies.features.watch import hash_query_results
+from raylite.policies.query import LongPollOptions, Statement
 from raylite.policies.session import ALWAYS_PRIMARY_SESSION_STATE
 from raylite.router.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.router.execution.background import run_read_only_coroutine
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, NextItemWaiter
 from raylite.router.execution.json_encoding import make_json_encodable
 from raylite.router.execution.parameters import resolve_timeout_seconds
-from raylite.router.execution.results import Result, TimedResponse, results_from_response
+from raylite.router.execution.results import Result, TimedQueryResponse, results_from_response
 from raylite.router.execution.session_order import SessionAsker, new_session_on_same_database
 from raylite.router.query.watch import send_long_poll
 
@@ -54,7 +54,7 @@ class LiveResult(Result, frozen=True, dict=True):
 
 def _live_result(result: Result, bookmark: str) -> LiveResult:
     live = LiveResult(result.results, result.meta, result.success, bookmark)
-    live.__dict__["_table"] = result.columns, result.rows
+    live.__dict__["_columns_and_rows"] = result.columns, result.rows
     return live
 
 
@@ -82,7 +82,7 @@ class LiveQueryPoller:
         ):  # different counters would keep sessions from sharing runs
             self._query = replace(self._query, recalls=None)
 
-    async def wait_for_changed_result(self, idle_seconds: float) -> TimedResponse | None:
+    async def wait_for_changed_result(self, idle_seconds: float) -> TimedQueryResponse | None:
         """Wait for a query result that differs from the last one passed to `mark_result_consumed`, and return it.
 
         Return None if the result does not change within `idle_seconds`. A result counts as new until it is
@@ -101,26 +101,29 @@ class LiveQueryPoller:
                 bookmark=state.text,
                 seconds=wait + self._timeout_seconds,
                 primary=state.needs_primary,
-                watch=Watch(after, self.last_result_digest, wait, self._timeout_seconds),
+                watch=LongPollOptions(after, self.last_result_digest, wait, self._timeout_seconds),
             )
             answer, attempts = await send_long_poll(session.router, query)
             if answer.results:
-                return TimedResponse(answer, attempts, 1000 * (boottime() - began))
-            self._last_seen_bookmark = answer.seen
+                return TimedQueryResponse(answer, attempts, 1000 * (boottime() - began))
+            self._last_seen_bookmark = answer.next_poll_bookmark
             if not after:
                 session.advance_bookmark(answer.bookmark)
             if boottime() >= until:
-                if not after or max(answer.bookmark, query.bookmark) <= answer.seen:
+                if not after or max(answer.bookmark, query.bookmark) <= answer.next_poll_bookmark:
                     return None
                 self._last_seen_bookmark = (
                     ""  # no run has seen the latest commit yet, so one last run decides
                 )
 
-    def mark_result_consumed(self, asked: TimedResponse) -> str:
+    def mark_result_consumed(self, asked: TimedQueryResponse) -> str:
         """Mark a result as delivered to the consumer, and return the result's bookmark. Any thread may call this."""
         answer = asked.answer
         self.session.advance_bookmark(answer.bookmark)
-        self.last_result_digest, self._last_seen_bookmark = results_digest(answer.results), answer.seen
+        self.last_result_digest, self._last_seen_bookmark = (
+            hash_query_results(answer.results),
+            answer.next_poll_bookmark,
+        )
         return answer.bookmark
 
 
@@ -148,13 +151,13 @@ class _LiveQueryBase:
             "pickling a live query", "Pass the statement, and call `watch()` in the other process."
         )
 
-    async def _wait_for_next_result(self) -> TimedResponse | None:
+    async def _wait_for_next_result(self) -> TimedQueryResponse | None:
         """Return the next result, or None if the iterator was closed or the idle timeout has passed."""
         return await self._next_result_waiter.wait(
             partial(self._poller.wait_for_changed_result, self._idle_timeout_seconds)
         )
 
-    def _consume_result(self, asked: TimedResponse | None) -> LiveResult | None:
+    def _build_result_and_mark_consumed(self, asked: TimedQueryResponse | None) -> LiveResult | None:
         if asked is None:
             return None
         result = results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
@@ -170,7 +173,11 @@ class LiveQuery(_LiveQueryBase, BlockingIterator):
     """
 
     def __next__(self) -> LiveResult:
-        if (result := self._consume_result(run_read_only_coroutine(self._wait_for_next_result()))) is None:
+        if (
+            result := self._build_result_and_mark_consumed(
+                run_read_only_coroutine(self._wait_for_next_result())
+            )
+        ) is None:
             raise StopIteration
         return result
 
@@ -183,7 +190,7 @@ class AsyncLiveQuery(_LiveQueryBase, AsyncioIterator):
     """The asyncio version of `LiveQuery`, for use with `async for` and `async with`."""
 
     async def __anext__(self) -> LiveResult:
-        if (result := self._consume_result(await self._wait_for_next_result())) is None:
+        if (result := self._build_result_and_mark_consumed(await self._wait_for_next_result())) is None:
             raise StopAsyncIteration
         return result
 

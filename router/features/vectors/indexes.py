@@ -31,8 +31,8 @@ from raylite.policies.features.vectors import (
     VectorIndex,
     VectorIndexRequest,
     describe_invalid_vector,
-    needs_training,
     valid_vector_condition_sql,
+    vector_index_needs_training,
 )
 from raylite.policies.query import Mode, Value
 from raylite.policies.session import FIRST_PRIMARY, initial_session_state
@@ -50,7 +50,8 @@ from raylite.router.features.vectors.search import check_distance_metric, check_
 _INDEX_BUILD_POLL_BACKOFF: Final = Backoff(0.005, 0.25)
 _MIN_QUERY_TIMEOUT_SECONDS: Final = 0.001
 _TRAINING_SAMPLE_BATCH_BYTES: Final = 1 << 20
-_INDEXABILITY_SQL: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
+_CAN_INDEX_COLUMN_SQL: Final = """SELECT t.name,
+t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
     (SELECT name FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE),
     (SELECT count(*) FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)
     FROM pragma_table_list(?1) AS t"""
@@ -89,11 +90,11 @@ async def create_index(
     rows = await vectors.count_vectors()
     if existing and not (rebuild or existing.problem):
         is_same = (existing.metric, existing.dimensions) == (metric, dimensions)
-        if is_same and not needs_training(existing.trained_rows, rows, dimensions):
+        if is_same and not vector_index_needs_training(existing.trained_rows, rows, dimensions):
             return existing
     await vectors.validate_stored_vectors(dimensions)
     request = VectorIndexRequest(table, column, metric, dimensions)
-    if needs_training(0, rows, dimensions):
+    if vector_index_needs_training(0, rows, dimensions):
         request = await vectors.train_index_model(request, rows)
     created = await vectors.build_or_drop_index(request)
     if created is None or created.problem:
@@ -141,7 +142,7 @@ class _ColumnIndexManager:
 
     async def check_column_is_indexable(self) -> None:
         """Raise `ParameterError` unless the column exists and can have a vector index."""
-        match await self._run_select(_INDEXABILITY_SQL, self._table, self._column):
+        match await self._run_select(_CAN_INDEX_COLUMN_SQL, self._table, self._column):
             case []:
                 raise ParameterError(f"there is no table {self._table!r}")
             case [(_, _, None, _)]:

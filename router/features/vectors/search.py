@@ -1,4 +1,4 @@
-"""Build the one statement that runs a vector search. `Queries.vector_search` documents the arguments."""
+"""Build the one statement that runs a vector search. `BlockingQueryMethods.vector_search` documents the arguments."""
 
 from __future__ import annotations
 
@@ -64,11 +64,13 @@ def build_search_statement(
         _MIN_FILTERED_CANDIDATES_PER_RESULT * tuned,
         k,
     )
-    return bind_statement(_search_sql(table, column, where, names), (*given, *own))
+    return bind_statement(_build_vector_search_sql(table, column, where, names), (*given, *own))
 
 
 @lru_cache(64)
-def _search_sql(table: str, column: str, where: str | None, columns: tuple[str, ...] | None) -> str:
+def _build_vector_search_sql(
+    table: str, column: str, where: str | None, columns: tuple[str, ...] | None
+) -> str:
     """Return the SQL of a nearest-neighbour search on a vector column.
 
     SQLite numbers named parameters by first use, so `build_search_statement` binds them in that order.

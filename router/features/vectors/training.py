@@ -83,26 +83,38 @@ def train_vec1_model(
                 numbered = ((rowid, one.tobytes()) for rowid, one in enumerate(vectors))
                 connection.executemany("INSERT INTO sample (rowid, vector) VALUES (?, ?)", numbered)
             settings = msgspec.json.encode(options).decode()
-            model: bytes = connection.execute("SELECT vec1_train(vector, ?) FROM sample", (settings,)).get
-            connection.execute("INSERT INTO sample (cmd, arg) VALUES ('rebuild', ?)", (model,))
+            trained_index_model: bytes = connection.execute(
+                "SELECT vec1_train(vector, ?) FROM sample", (settings,)
+            ).get
+            connection.execute("INSERT INTO sample (cmd, arg) VALUES ('rebuild', ?)", (trained_index_model,))
             # The ten nearest rows of the table are as far away as fewer rows of the sample.
             k = max(1, round(TOP_K_FOR_INDEX_TUNING * len(sample) / rows))
             trial = _RecallEvaluator(
-                connection, queries, _exact_neighbours(queries, vectors, k, request.metric), k, check
+                connection,
+                queries,
+                _find_exact_nearest_neighbours(queries, vectors, k, request.metric),
+                k,
+                check,
             )
-            oversampling = _smallest_value_satisfying(
+            rerank_candidates_per_result = _smallest_value_satisfying(
                 _OVERSAMPLING_FACTORS_TO_TRY,
                 lambda one: trial.measure_recall(buckets, one) >= _QUANTIZER_TARGET_RECALL,
             )
-            probes = _smallest_value_satisfying(
-                range(1, buckets + 1), lambda one: trial.measure_recall(one, oversampling) >= _TARGET_RECALL
+            buckets_per_search = _smallest_value_satisfying(
+                range(1, buckets + 1),
+                lambda one: trial.measure_recall(one, rerank_candidates_per_result) >= _TARGET_RECALL,
             )
-            recall = round(trial.measure_recall(probes, oversampling), 3)
+            measured_recall = round(trial.measure_recall(buckets_per_search, rerank_candidates_per_result), 3)
     except (apsw.Error, MemoryError) as error:
         check()
         raise translate_error(error, "the training sample") from error
     return msgspec.structs.replace(
-        request, trained_rows=rows, probes=probes, oversampling=oversampling, recall=recall, model=model
+        request,
+        trained_rows=rows,
+        buckets_per_search=buckets_per_search,
+        rerank_candidates_per_result=rerank_candidates_per_result,
+        measured_recall=measured_recall,
+        trained_index_model=trained_index_model,
     )
 
 
@@ -125,7 +137,7 @@ def _smallest_value_satisfying(choices: Sequence[int], suffices: Callable[[int],
     return choices[bisect_left(choices, True, hi=len(choices) - 1, key=suffices)]
 
 
-def _exact_neighbours(
+def _find_exact_nearest_neighbours(
     queries: NDArray[np.float32], vectors: NDArray[np.float32], k: int, metric: str
 ) -> list[set[int]]:
     """Return the true `k` nearest neighbours of each query vector, including ties, by exhaustive search."""

@@ -18,7 +18,7 @@ from raylite.router.gateway import gateway
 @pytest.fixture
 def url(gateways: Gateways) -> Iterator[str]:
     """Of a database, without a token."""
-    listen = GatewayOptions("127.0.0.1", free_port(), "apac", insecure=True)
+    listen = GatewayOptions("127.0.0.1", free_port(), "apac", allows_unauthenticated=True)
     (base,) = background.run(gateway.ensure_gateways_running(listen))
     yield f"{base}/d1/{gateways.database}"
     background.run(gateway.stop_gateways(listen.port))

@@ -21,7 +21,7 @@ from tests.cluster.writers import send
 from tests.small_mount import SmallMount, small_mount
 
 import raylite
-from raylite.router.cli.lifecycle.cluster import free_ports
+from raylite.router.cli.lifecycle.cluster import find_free_ports
 from raylite.router.execution.background import background
 
 MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"
@@ -43,7 +43,7 @@ class Prometheus:
         (folder / "alerts.yml").write_text(
             re.sub(r"for: \d+m", "for: 0s", (MONITORING / "alerts.yml").read_text())
         )
-        (port,) = free_ports(1)
+        (port,) = find_free_ports(1)
         self._url = f"http://127.0.0.1:{port}/api/v1"
         self.process = subprocess.Popen(
             [program, "--config.file=prometheus.yml", f"--web.listen-address=127.0.0.1:{port}"],

@@ -23,7 +23,7 @@ from rich.text import Text
 from tests.compat.ui.browser import launched
 
 import raylite
-from raylite.router.cli.dataset import DEMO_SCHEMA_SQL, INSERT_CITY, INSERT_COUNTRY, cities, countries
+from raylite.router.cli.dataset import DEMO_SCHEMA_SQL, INSERT_CITY_SQL, INSERT_COUNTRY_SQL, cities, countries
 
 PICTURES = Path(__file__).parents[3] / "docs" / "pictures"
 SHANGHAI = 1796236
@@ -43,8 +43,8 @@ def address(folder: Path) -> Iterator[str]:
     world.exec(
         f"{DEMO_SCHEMA_SQL}; CREATE TABLE notes (text, data); INSERT INTO notes VALUES ('as it was', x'01')"
     )
-    world.prepare(INSERT_COUNTRY).run_many(countries())
-    world.prepare(INSERT_CITY).run_many(cities())
+    world.prepare(INSERT_COUNTRY_SQL).run_many(countries())
+    world.prepare(INSERT_CITY_SQL).run_many(cities())
     ended = threading.Event()
     users = [threading.Thread(target=use, args=(region, ended)) for region in ("enam", "weur", "apac")]
     for user in users:

@@ -11,7 +11,7 @@ from tests.services.local_cli import cli, refusal
 
 import raylite
 from raylite.router.cli.printing.progress import console
-from raylite.router.cli.tail import print_changes
+from raylite.router.cli.tail import print_change_feed
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,7 @@ def test_terminal_gets_escaped_text(db, print_to):
     db.execute("UPDATE t SET v = ? WHERE id = 10", ["\x1b[2J\n[bold]"])
     db.execute("DELETE FROM t WHERE id = 10")
     print_to(terminal := Terminal())
-    print_changes(db, (), start, follow=False, as_json=False)
+    print_change_feed(db, (), start, follow=False, as_json=False)
     assert [line.split("  ", 1)[1] for line in terminal.getvalue().splitlines()] == [
         "insert  t  id=10, v=1",
         r"update  t  id=10, v=1 -> \x1b[2J\n[bold]",
@@ -80,7 +80,7 @@ def test_following_ends_quietly(db, print_to, capsys, end):
     with open(reading) as lines, open(writing, "w") as pipe, ThreadPoolExecutor() as pool:
         print_to(pipe)
         reader = pool.submit(read_one, lines)
-        print_changes(db, (), start, follow=True, as_json=False)
+        print_change_feed(db, (), start, follow=True, as_json=False)
         assert reader.result(60)["table"] == "u"
     assert ("To continue, run the command with --after" in capsys.readouterr().err) == (end == "interrupt")
 

@@ -22,10 +22,10 @@ from tests.services.python_system import PythonSystem, python_system
 from raylite import dbapi
 from raylite.actors.primary.primary import Primary
 from raylite.actors.scheduler.cursors import CursorManager
-from raylite.actors.sqlite.result_limits import ResultLimits
+from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.stream.codec import WireMessage
 from raylite.policies import limits
-from raylite.policies.cursor import FetchCursor, RenewCursor
+from raylite.policies.cursor import CursorKeepaliveRequest, FetchCursorBatchRequest
 from raylite.policies.errors import CursorLost, LimitExceeded, ParameterError, StatementError, StorageFull
 from raylite.router.client.sync import Database
 
@@ -69,7 +69,7 @@ def service(served: PythonSystem, actor: str = PRIMARY) -> Any:
 
 
 def cursors(served: PythonSystem, actor: str = PRIMARY) -> CursorManager:
-    found: CursorManager = service(served, actor)._cursors
+    found: CursorManager = service(served, actor)._cursor_manager
     return found
 
 
@@ -183,13 +183,13 @@ def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
 
 def test_unread_cursor_holds_no_snapshot_and_no_connection(served: PythonSystem, database: Database) -> None:
     streams = [database.prepare(ALL).stream() for _ in range(2 * limits.MAX_CONCURRENT_SLOW_READS)]
-    eventually(lambda: not service(served)._dispatcher.read_pool.pins_wal)
+    eventually(lambda: not service(served)._query_dispatcher.read_pool.may_block_wal_restart)
     database.exec("DELETE FROM t")
 
     async def checkpoint() -> int:
         primary = service(served)
-        size: int = await primary._dispatcher.writer.run_maintenance(
-            partial(primary._primary_file.checkpoint, primary.position)
+        size: int = await primary._query_dispatcher.writer.run_maintenance(
+            partial(primary._database_file.checkpoint, primary.position)
         )
         return size
 
@@ -210,9 +210,9 @@ def test_late_error_is_raised_by_every_later_fetch(database: Database, constrain
 def test_open_cursor_prevents_hibernation_and_moves(served: PythonSystem, database: Database) -> None:
     primary: Primary = service(served)
     with database.prepare(ALL).stream() as stream:
-        eventually(lambda: not cursors(served).running_queries and sent(served, FetchCursor))
+        eventually(lambda: not cursors(served).running_queries and sent(served, FetchCursorBatchRequest))
         assert primary.idle_timer.idle_seconds == 0
-        assert not served.run(partial(primary.drain, 5.0))
+        assert not served.run(partial(primary.drain_queries, 5.0))
         assert [*stream.rows()] == EXPECTED
     eventually(lambda: primary.idle_timer.idle_seconds > 0)
 
@@ -235,7 +235,7 @@ def test_cursor_of_a_dead_client_expires(
     eventually(partial(is_released, served))
 
     async def fetch() -> object:
-        return await served.drivers[-1].send_transfer_request(PRIMARY, FetchCursor(cursor, 0), 30)
+        return await served.drivers[-1].send_transfer_request(PRIMARY, FetchCursorBatchRequest(cursor, 0), 30)
 
     with pytest.raises(CursorLost, match="expired"):
         served.run(fetch)
@@ -245,9 +245,9 @@ def test_client_renews_a_cursor_until_the_program_stops_reading(
     served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raylite.router.query.cursor._RENEWALS_PER_CURSOR_LEASE_PERIOD", 10_000)
-    renewals = sent(served, RenewCursor)
+    renewals = sent(served, CursorKeepaliveRequest)
     stream = database.prepare(ALL).stream()
-    eventually(lambda: sent(served, RenewCursor) > renewals + 1)
+    eventually(lambda: sent(served, CursorKeepaliveRequest) > renewals + 1)
     monkeypatch.setattr(limits, "CURSOR_IDLE_SECONDS", 0.0)
     eventually(partial(is_released, served))
     with pytest.raises(CursorLost, match="read no row"):
@@ -260,8 +260,8 @@ def test_lost_response_loses_no_rows(
     driver, request, lost = served.drivers[-1], served.drivers[-1].send_transfer_request, set[int]()
 
     async def lose_each_once(actor: str, message: Any, seconds: float) -> WireMessage | None:
-        is_new = isinstance(message, FetchCursor) and message.batch_number not in lost
-        driver.lost = {FetchCursor} if is_new else set()
+        is_new = isinstance(message, FetchCursorBatchRequest) and message.batch_number not in lost
+        driver.lost = {FetchCursorBatchRequest} if is_new else set()
         lost.add(getattr(message, "batch_number", -1))
         return await request(actor, message, seconds)
 
@@ -292,13 +292,13 @@ def test_reads_continue_on_a_full_disk(
 ) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
     assert connection.execute(ALL).fetchall() == EXPECTED
-    start = ResultLimits.start
+    reset_for_new_query = ResultSizeLimiter.reset_for_new_query
 
-    def start_with_a_low_limit(self: ResultLimits) -> None:
-        start(self)
+    def start_with_a_low_limit(self: ResultSizeLimiter) -> None:
+        reset_for_new_query(self)
         self._max_bytes = 4 * limits.CURSOR_BATCH_BYTES
 
-    monkeypatch.setattr(ResultLimits, "start", start_with_a_low_limit)
+    monkeypatch.setattr(ResultSizeLimiter, "reset_for_new_query", start_with_a_low_limit)
     with pytest.raises(StorageFull):
         database.prepare(WIDE).stream()
 
@@ -319,7 +319,7 @@ def test_fetching_keeps_a_transaction_from_going_idle(
 ) -> None:
     connection.execute("BEGIN")
     cursor = connection.execute(ALL)
-    transaction = service(served)._dispatcher.writer.open_transaction
+    transaction = service(served)._query_dispatcher.writer.open_transaction
     before = transaction.idle_deadline
     assert [*cursor.fetchmany(15), cursor.fetchone(), *cursor.fetchmany(40)] == EXPECTED[:56]
     assert transaction.idle_deadline > before
@@ -394,8 +394,8 @@ def test_restart_raises_instead_of_ending_the_result(
             assert isinstance(raised.value.__cause__, CursorLost)
 
     async def restart() -> None:
-        await served.system.start_replica("weur").up()
-        while service(served, REPLICA)._cursors is None:
+        await served.system.start_replica("weur").wait_until_started()
+        while service(served, REPLICA)._cursor_manager is None:
             await asyncio.sleep(0.002)
 
     served.run(restart)

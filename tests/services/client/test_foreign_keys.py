@@ -7,7 +7,7 @@ import pytest
 
 from raylite import dbapi
 from raylite.policies.errors import ConstraintError, NotAllowed
-from raylite.policies.sql.splitting import statements
+from raylite.policies.sql.splitting import split_sql_statements
 from raylite.router.cli.migrations import migrations
 from raylite.router.execution.background import background
 
@@ -40,20 +40,22 @@ def run(database, served, tmp_path):
             database.exec(script)
         elif path == "transaction":
             with database.transaction() as tx:
-                for sql in statements(script):
+                for sql in split_sql_statements(script):
                     tx.prepare(sql).run()
         elif path == "transaction batch":
             with database.transaction() as tx:
-                tx.batch(map(tx.prepare, statements(script)))
+                tx.batch(map(tx.prepare, split_sql_statements(script)))
         elif path == "executescript":
             dbapi.connect(database).executescript(script)
         else:
             connection = dbapi.connect(database, autocommit=True)
-            for sql in statements(script):
+            for sql in split_sql_statements(script):
                 connection.execute(sql)
 
     async def migrate():
-        await migrations.apply(served.drivers[-1].database(), migrations.list_migration_files(tmp_path)[-1])
+        await migrations.apply_migration(
+            served.drivers[-1].database(), migrations.list_migration_files(tmp_path)[-1]
+        )
 
     return run
 
@@ -201,6 +203,6 @@ def test_failed_query_leaves_keys_on(database, run):
         with pytest.raises(dbapi.Error):
             connection.execute(sql)
     with pytest.raises(dbapi.NotSupportedError, match="no effect in a batch"):
-        connection.batch((sql, ()) for sql in statements(OFF + REBUILD))
+        connection.batch((sql, ()) for sql in split_sql_statements(OFF + REBUILD))
     connection.execute(DELETE)
     assert orders(database) == [3]

@@ -23,7 +23,7 @@ def old():
 
 
 CALLS = {
-    "describe": lambda db, _: db.info(),
+    "fetch_database_info": lambda db, _: db.info(),
     "set_placement": lambda db, _: db.set_placement("dedicated"),
     "bookmark_at_time": lambda db, _: db.at(datetime.now(UTC)),
     "restore": lambda db, bookmark: db.restore(bookmark),
@@ -44,8 +44,8 @@ def test_administrative_call_compares_the_id(old, method):
 def test_change_of_replication_compares_the_id(old):
     _, database_id, _ = old
     with pytest.raises(raylite.DatabaseNotFound):
-        background.run(process.peers.registry(60).replicate("shop", "disabled", database_id))
-    assert background.run(process.peers.registry(60).lookup("shop")).replication == "auto"
+        background.run(process.peers.registry_proxy(60).replicate("shop", "disabled", database_id))
+    assert background.run(process.peers.registry_proxy(60).lookup("shop")).replication == "auto"
 
 
 def test_import_and_export_compare_the_id(old, tmp_path):

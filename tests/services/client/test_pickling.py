@@ -129,9 +129,9 @@ def test_pickle_holds_no_secret(shop):
     session = shop.with_session()
     session.execute("SELECT 1")
     data = cloudpickle.dumps((shop, session, session.prepare("SELECT 1"), shop.at(session.bookmark)))
-    record = process.in_process_backend.system._data_directory.ensure_system_record()
+    record = process.in_process_backend.local_system._data_directory.ensure_installation_identity()
     assert record.system_id.encode() in data
-    assert api.settings().key not in data
+    assert api.settings().connection_auth_key not in data
     assert record.secret.encode() not in data
     assert Settings.__name__.encode() not in data
 
@@ -160,10 +160,10 @@ def test_copy_does_not_reach_a_new_database_with_the_same_name(shop, monkeypatch
 
 
 def test_handle_of_another_system_is_refused(shop, monkeypatch):
-    system = shop._inner.asker.router._system
+    system = shop._inner.asker.router._system_reference
     for data_dir, message in (("", r"raylite\.local\(\)"), ("/data", "uses another system")):
         other = msgspec.structs.replace(system, system_id="other", data_dir=data_dir)
-        monkeypatch.setattr(shop._inner.asker.router, "_system", other)
+        monkeypatch.setattr(shop._inner.asker.router, "_system_reference", other)
         with pytest.raises(raylite.NotAllowed, match=message):
             copied(shop).execute("SELECT 1")
 

@@ -119,11 +119,11 @@ def test_list_of_databases(db):
 
 def test_host_has_memory_for_a_batch_that_ends_with_the_largest_row():
     stopped = []
-    deadline = SimpleNamespace(interruption_error=None, is_running=True, interrupt=stopped.append)
+    deadline = SimpleNamespace(interruption_error=None, is_query_running=True, interrupt=stopped.append)
     results = SimpleNamespace(rows=2, used_bytes=limits.CURSOR_BATCH_BYTES + limits.ROW_BYTES)
     with (
         closing(SharedMemoryBudget(raylite.Config(**LOWEST))) as memory,
-        memory.track_usage(SimpleNamespace(deadline=deadline, result_limits=results)),
+        memory.track_query_memory(SimpleNamespace(deadline=deadline, result_limits=results)),
     ):
         memory.stop_query_if_over_budget()
         assert not stopped

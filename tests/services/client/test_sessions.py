@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from tests.services.python_system import PythonSystem
 
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import (
     BookmarkError,
     ConstraintError,
@@ -210,7 +210,7 @@ def test_bookmarks_that_do_not_belong_are_refused(weur: Database) -> None:
     text = session.bookmark
     here = Bookmark.parse(text)
     for wrong in (
-        initial_bookmark("another"),
+        empty_log_bookmark("another"),
         Bookmark(here.epoch, here.sequence, here.history, bytes(12)),
         Bookmark(here.epoch, here.sequence + 10_000, here.history, here.digest),
     ):

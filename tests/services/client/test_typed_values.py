@@ -104,17 +104,17 @@ def test_http_servers_refuse_a_mistyped_region(shop, monkeypatch):
 
 
 def test_unknown_region_of_a_real_cluster_gives_a_warning(shop, monkeypatch):
-    settings = msgspec.structs.replace(api.settings(), virtual=())
+    settings = msgspec.structs.replace(api.settings(), simulated_region_names=())
     monkeypatch.setattr(RayConnection, "node_regions", AsyncMock(return_value=["rack-1"]))
-    asyncio.run(regions.check_region(settings, "rack-1"))
+    asyncio.run(regions.check_region_is_known(settings, "rack-1"))
     with pytest.warns(RuntimeWarning, match="'rakc-1'.*rack-1"):
-        asyncio.run(regions.check_region(settings, "rakc-1"))
+        asyncio.run(regions.check_region_is_known(settings, "rakc-1"))
 
 
 def test_connect_reports_a_mistyped_region(shop, monkeypatch):
     with pytest.raises(InvalidName, match="wuer"):
         raylite.connect("shop", region="wuer")
-    settings = msgspec.structs.replace(api.settings(), virtual=())
+    settings = msgspec.structs.replace(api.settings(), simulated_region_names=())
     monkeypatch.setattr(process, "settings", settings)
     monkeypatch.setattr(RayConnection, "node_regions", AsyncMock(return_value=["weur"]))
     with pytest.warns(RuntimeWarning, match="wuer"):

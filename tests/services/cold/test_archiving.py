@@ -25,7 +25,7 @@ from raylite.actors.replica.replica import Replica
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import (
     BookmarkError,
     NoQuorum,
@@ -116,7 +116,7 @@ def test_what_is_committed_comes_to_cold_storage_and_can_be_restored_from_it_alo
         large = await system.query(
             "primary:shop", "INSERT INTO t SELECT 1000, randomblob(1000000) FROM t LIMIT 12"
         )
-        await archiving_of(primary).flush(Bookmark.parse(large.bookmark))
+        await archiving_of(primary).upload_log_through(Bookmark.parse(large.bookmark))
         assert (await primary.status()).cold == large.bookmark
         for count in (1, 25, 50):
             found = await asyncio.to_thread(system.rows, bookmarks[count - 1], "SELECT n FROM t ORDER BY n")
@@ -130,13 +130,13 @@ def test_the_next_primary_goes_on_where_the_last_one_stopped(tmp_path: Path) -> 
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         first = await system.query("primary:shop", "INSERT INTO t VALUES (1)")
-        await archiving_of(primary).flush(Bookmark.parse(first.bookmark))
+        await archiving_of(primary).upload_log_through(Bookmark.parse(first.bookmark))
         await system.query("primary:shop", "INSERT INTO t VALUES (2)")
         await system.end("primary:shop")
         system.forget_connections()
         primary = system.start_primary()
         second = await system.query("primary:shop", "INSERT INTO t VALUES (3)")
-        await archiving_of(primary).flush(Bookmark.parse(second.bookmark))
+        await archiving_of(primary).upload_log_through(Bookmark.parse(second.bookmark))
         assert await asyncio.to_thread(system.rows, second.bookmark, "SELECT n FROM t") == [1, 2, 3]
 
     run(tmp_path, case)
@@ -153,7 +153,7 @@ def test_what_cold_storage_loses_meanwhile_is_made_good(
     async def case(system: ColdSystem, primary: Primary) -> None:
         async def write(sql: str) -> str:
             written = await system.query("primary:shop", sql)
-            await archiving_of(primary).flush(Bookmark.parse(written.bookmark))
+            await archiving_of(primary).upload_log_through(Bookmark.parse(written.bookmark))
             return written.bookmark
 
         await write("CREATE TABLE t (n INTEGER)")
@@ -165,8 +165,8 @@ def test_what_cold_storage_loses_meanwhile_is_made_good(
         last = await write("INSERT INTO t VALUES (3)")
 
         async def is_whole() -> bool:
-            await archiving_of(primary).flush(Bookmark.parse(last))
-            held = await asyncio.to_thread(system.archive().inspect)
+            await archiving_of(primary).upload_log_through(Bookmark.parse(last))
+            held = await asyncio.to_thread(system.archive().read_state)
             return (
                 held is not None
                 and not held.first_segment_after_gap
@@ -187,7 +187,7 @@ def test_without_the_stores_marker_nothing_is_uploaded_and_writes_go_on(tmp_path
         assert not system.archive().list_snapshots()
         system.claim()
         answer = await system.query("primary:shop", "INSERT INTO t VALUES (2)")
-        await archiving_of(primary).flush(Bookmark.parse(answer.bookmark))
+        await archiving_of(primary).upload_log_through(Bookmark.parse(answer.bookmark))
         assert not (await primary.status()).problems
 
     run(tmp_path, case, claimed=False)
@@ -197,16 +197,16 @@ def test_a_store_that_fails_is_a_problem_in_status_until_it_is_back(tmp_path: Pa
     async def case(system: ColdSystem, primary: Primary) -> None:
         first = await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         archiving = archiving_of(primary)
-        await archiving.flush(Bookmark.parse(first.bookmark))
+        await archiving.upload_log_through(Bookmark.parse(first.bookmark))
         away = system.cold.rename(tmp_path / "away")
         system.cold.write_text("a file where the folder was")
         answer = await system.query("primary:shop", "INSERT INTO t VALUES (1)")
         with pytest.raises((Unreachable, TimeoutError)):
-            await asyncio.wait_for(archiving.flush(Bookmark.parse(answer.bookmark)), 1)
+            await asyncio.wait_for(archiving.upload_log_through(Bookmark.parse(answer.bookmark)), 1)
         await says(primary, str(system.cold))
         system.cold.unlink()
         away.rename(system.cold)
-        await archiving.flush(Bookmark.parse(answer.bookmark))
+        await archiving.upload_log_through(Bookmark.parse(answer.bookmark))
 
         async def is_well() -> bool:
             return not (await primary.status()).problems
@@ -223,12 +223,12 @@ def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         first = await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         archiving = archiving_of(primary)
-        await archiving.flush(Bookmark.parse(first.bookmark))
+        await archiving.upload_log_through(Bookmark.parse(first.bookmark))
         assert primary.replicator is not None
-        assert primary.replicator.core.leader is not None
+        assert primary.replicator.state_machine.leader is not None
         away = system.cold.rename(tmp_path / "away")
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
-        primary.replicator.core.leader.chunk_window.total_added_bytes += COLD_WAITING_BYTES + 1
+        primary.replicator.state_machine.leader.chunk_window.total_added_bytes += COLD_WAITING_BYTES + 1
         archiving.on_committed()
 
         async def is_refused() -> bool:
@@ -239,7 +239,7 @@ def test_writes_are_refused_once_too_much_waits(tmp_path: Path) -> None:
             await system.query("primary:shop", "INSERT INTO t VALUES (2)")
         answer = await system.query("primary:shop", "SELECT n FROM t")
         away.rename(system.cold)
-        await archiving.flush(Bookmark.parse(answer.bookmark))
+        await archiving.upload_log_through(Bookmark.parse(answer.bookmark))
         await until(lambda: is_written(system))
 
     async def is_written(system: ColdSystem) -> bool:
@@ -258,7 +258,7 @@ def test_what_a_follower_holds_and_nobody_has_committed_is_not_uploaded(tmp_path
         replicator = primary.replicator
         assert replicator is not None
         log = CommittedLog(replicator)
-        start = initial_bookmark(system.database_id)
+        start = empty_log_bookmark(system.database_id)
         committed = await log.read(start, 1 << 20)
         assert parse_chunks_metadata(start, committed)[-1].position == Bookmark.parse(first.bookmark)
         for index in (2, 3, 4):
@@ -267,8 +267,8 @@ def test_what_a_follower_holds_and_nobody_has_committed_is_not_uploaded(tmp_path
             await system.query("primary:shop", "INSERT INTO t VALUES (1)", seconds=1.5)
 
         async def two_hold_more() -> bool:
-            found = await replicator.read_log(Bookmark.parse(first.bookmark))
-            return isinstance(found, m.Chunks) and bool(found.chunks)
+            found = await replicator.read_log_from_followers(Bookmark.parse(first.bookmark))
+            return isinstance(found, m.ReadChunksReply) and bool(found.chunks)
 
         await until(two_hold_more)
         assert await log.read(Bookmark.parse(first.bookmark), 1 << 20) == []
@@ -312,7 +312,7 @@ def test_the_past_is_read_as_it_was_and_cannot_be_written(tmp_path: Path) -> Non
         for foreign in (
             Bookmark(here.epoch, here.sequence, here.history, bytes(12)),
             Bookmark(here.epoch, here.sequence + 100, here.history, here.digest),
-            initial_bookmark("another"),
+            empty_log_bookmark("another"),
         ):
             with pytest.raises(BookmarkError):
                 await system.query("primary:shop", "SELECT 1", at=str(foreign))
@@ -377,7 +377,7 @@ def test_a_restore_is_a_write_that_replicas_and_sessions_follow_and_that_can_be_
         await until(at_one_bookmark)  # the replica may have passed its queries on to the primary
         assert len({one.digest for one in checks}) == 1
         assert not any(one.problems for one in checks)
-        for wrong in (str(initial_bookmark("another")), "no bookmark"):
+        for wrong in (str(empty_log_bookmark("another")), "no bookmark"):
             with pytest.raises(BookmarkError):
                 await primary.time_travel.restore(wrong)
 
@@ -405,7 +405,7 @@ def test_what_a_process_was_comparing_when_it_was_killed_is_removed(tmp_path: Pa
 def test_request_to_a_stopped_archiver_raises_unreachable(tmp_path):
     async def case(system, primary):
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
-        await primary.flush()
+        await primary.flush_to_cold_storage()
         await primary.stop()
         with pytest.raises(Unreachable, match="the primary stopped before it could send"):
             await primary.archive_manager.restorable_range()

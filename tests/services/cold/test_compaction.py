@@ -56,7 +56,7 @@ async def begin(system: ColdSystem) -> tuple[Primary, Bookmark]:
     primary = system.start_primary()
     await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
     place = await write(system, *range(10))
-    await archiving_of(primary).flush(place)
+    await archiving_of(primary).upload_log_through(place)
     await trimmed(system, place)
     return primary, place
 
@@ -66,7 +66,7 @@ async def trimmed(system: ColdSystem, place: Bookmark, *without: int) -> None:
 
     async def so() -> bool:
         found = [await missing(system, index) for index in range(5) if index not in without]
-        return all(one.base.sequence >= place.sequence for one in found)
+        return all(one.log_base_position.sequence >= place.sequence for one in found)
 
     await until(so)
 
@@ -75,7 +75,7 @@ async def missing(system: ColdSystem, index: int) -> m.PositionNotFound:
     member = next(one for one in system.members.current if one.follower == f"follower:{index}")
     nothing = Bookmark(0, 1 << 60, b"none", b"not a digest")
     answer = await system.ask_follower(
-        index, m.ReadChunks(system.database_id, member.incarnation, nothing, 1)
+        index, m.ReadChunksRequest(system.database_id, member.incarnation, nothing, 1)
     )
     assert isinstance(answer, m.PositionNotFound)
     return answer
@@ -138,7 +138,7 @@ def test_a_primary_uses_its_own_files_as_long_as_cold_storage_leads_on_from_ther
         system.forget_connections()
         primary = system.start_primary()
         place = await write(system, 10)
-        await archiving_of(primary).flush(place)
+        await archiving_of(primary).upload_log_through(place)
         await trimmed(system, place)
         monkeypatch.setattr(catch_up, "restore", restore_nothing)
         await restarted(system, "old")
@@ -156,7 +156,7 @@ def test_replicas_that_are_new_or_far_behind_begin_with_what_cold_storage_holds(
         await system.end("replica:shop:weur")
         primary = await restarted(system, "primary")  # whose window begins here
         place = await write(system, 11)
-        await archiving_of(primary).flush(place)
+        await archiving_of(primary).upload_log_through(place)
         await trimmed(system, place)
         system.start_replica("weur")
         place = await write(system, 12)
@@ -170,14 +170,14 @@ def test_a_follower_that_was_away_begins_where_the_others_do(tmp_path: Path) -> 
         primary, _ = await begin(system)
         await system.end("follower:4")
         place = await write(system, *range(10, 20))
-        await archiving_of(primary).flush(place)
+        await archiving_of(primary).upload_log_through(place)
         await trimmed(system, place, 4)
         await restarted(system, "primary")  # whose window begins here
         place = await write(system, 20)
         system.start_follower(4)
 
         async def caught_up() -> bool:
-            return (await missing(system, 4)).tail.sequence >= place.sequence
+            return (await missing(system, 4)).last_entry_position.sequence >= place.sequence
 
         await until(caught_up)
         for index in (0, 1):  # now its word counts
@@ -195,7 +195,7 @@ def test_followers_that_restart_know_where_their_logs_begin(tmp_path: Path) -> N
         system.forget_connections()
         for index in range(5):
             system.start_follower(index)
-        assert (await missing(system, 0)).base.sequence >= place.sequence
+        assert (await missing(system, 0)).log_base_position.sequence >= place.sequence
         await restarted(system, "elsewhere")
         assert await numbers(system, "primary:shop", place) == list(range(10))
 
@@ -212,8 +212,8 @@ def test_a_follower_that_does_not_see_the_store_keeps_everything(tmp_path: Path)
         with pytest.raises(
             Unreachable, match="marker file that identifies raylite's cold storage was not found"
         ):
-            await system.ask_follower(0, m.Compact(system.database_id, member.incarnation, place))
-        assert (await missing(system, 0)).base.sequence == 0
+            await system.ask_follower(0, m.CompactLogRequest(system.database_id, member.incarnation, place))
+        assert (await missing(system, 0)).log_base_position.sequence == 0
         follower = system.surroundings.services["follower:0"]
         assert isinstance(follower, Follower)
         assert any("cannot compact its journal" in one for one in (await follower.status()).problems)

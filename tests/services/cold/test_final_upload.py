@@ -72,7 +72,9 @@ def test_database_deleted_during_the_upload_is_no_failure(tmp_path):
     assert upload(tmp_path, delete) == UploadReport(UploadOutcome.COMPLETE)
 
 
-@pytest.mark.parametrize("broken", [("primary:a", "flush"), ("registry", "page")])
+@pytest.mark.parametrize(
+    "broken", [("primary:a", "flush_to_cold_storage"), ("registry", "list_database_page")]
+)
 def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, broken):
     called = set()
 
@@ -85,7 +87,7 @@ def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, 
     report = upload(tmp_path, fail, closing=True)
     assert report.outcome is UploadOutcome.FAILED
     assert f"{broken[0]} (the store: it is down)" in str(report)
-    assert {("primary:b", "flush"), ("registry", "flush")} <= called
+    assert {("primary:b", "flush_to_cold_storage"), ("registry", "flush_to_cold_storage")} <= called
 
 
 def test_shutdown_completes_and_warns_when_the_upload_times_out(monkeypatch):

@@ -231,7 +231,7 @@ def test_a_fork_is_kept_in_cold_storage_by_itself_and_can_be_forked_again(tmp_pa
         mark = (await system.query("primary:shop", "INSERT INTO t VALUES (1)")).bookmark
         copy = await forked(system, primary, mark)
         wrote = await system.query("primary:copy", "INSERT INTO t VALUES (2)", database_id=COPY)
-        await archiving_of(copy).flush(Bookmark.parse(wrote.bookmark))
+        await archiving_of(copy).upload_log_through(Bookmark.parse(wrote.bookmark))
         assert not (await copy.time_travel.verify_restore()).problems
         await system.end("primary:shop")
         again = await forked(system, copy, wrote.bookmark, "0000000000000abc", "again")
@@ -280,16 +280,16 @@ def test_verify_finds_a_page_that_is_not_what_was_written_and_leaves_nothing_beh
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def copied_wrongly(snapshot: Snapshot, target: Path, copied: Callable[[int], None]) -> None:
-        copy(snapshot, target, copied)
+        copy_to_file_and_close(snapshot, target, copied)
         with target.open("r+b") as file:
             file.seek(4096 + 4000)
             file.write(b"x")
 
-    copy = Snapshot.copy
+    copy_to_file_and_close = Snapshot.copy_to_file_and_close
 
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
-        monkeypatch.setattr(Snapshot, "copy", copied_wrongly)
+        monkeypatch.setattr(Snapshot, "copy_to_file_and_close", copied_wrongly)
         assert (await primary.time_travel.verify_restore()).problems == (
             "page 2 differs from the copy restored from cold storage",
         )
@@ -307,7 +307,7 @@ def test_a_fork_lives_on_when_its_parent_is_deleted(tmp_path: Path) -> None:
         await system.end("primary:shop")
         await system.end("primary:copy")
         for index in range(5):
-            await system.ask_follower(index, m.Drop(system.database_id))
+            await system.ask_follower(index, m.DeleteDatabaseLogRequest(system.database_id))
         shutil.rmtree(system.directory / "databases" / COPY)
         system.forget_connections()
         again = Primary(copy.config, system.settings, system.surroundings)

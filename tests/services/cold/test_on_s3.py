@@ -32,7 +32,7 @@ def server() -> Iterator[Server]:
 
 @pytest.fixture(autouse=True)
 def bucket(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ColdSystem, "address", server.open(monkeypatch).address)
+    monkeypatch.setattr(ColdSystem, "address", server.open(monkeypatch).path_or_url)
     monkeypatch.setattr(
         limits, "LOG_COMPACTION_DELAY_SECONDS", 0.5
     )  # every follower looks at cold storage as often

@@ -30,13 +30,13 @@ from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RecoveryPoint, RecoveryReport
 from raylite.policies.system import (
     REGISTRY_ACTOR_NAME,
-    REGISTRY_DATABASE,
-    SYSTEM_RECORD_VERSION,
+    REGISTRY_DATABASE_NAME,
+    SYSTEM_JSON_FORMAT_VERSION,
     FollowerLocation,
     Node,
     PrimaryConfig,
     SystemRecord,
-    primary_name,
+    primary_actor_name,
 )
 
 NODES = [Node(str(number), "enam") for number in range(5)]
@@ -52,7 +52,7 @@ class LocalCluster(FakeCluster):
     async def start_primary(self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False) -> None:
         await super().start_primary(config, avoid, strictly=strictly)
         services = self._system.surroundings.services
-        if primary_name(config.database) not in services:
+        if primary_actor_name(config.database) not in services:
             made = Primary(config, self._system.settings, self._system.surroundings)
             services[made.name] = made
 
@@ -76,7 +76,7 @@ class WholeSystem(LocalSystem):
         return log_start_after_recovery(self.record.rebuilt, members) if self.record.rebuilt else None
 
     def start_registry(self) -> Registry:
-        config = PrimaryConfig(self.database_id, REGISTRY_DATABASE, self.members, "enam", "registry")
+        config = PrimaryConfig(self.database_id, REGISTRY_DATABASE_NAME, self.members, "enam", "registry")
         sites = [FollowerLocation(f"follower:{node.id}", node.id, node.region) for node in NODES]
         made = Registry(config, self.settings, self.surroundings, self.cluster, sites, self.record.rebuilt)
         self.surroundings.services[REGISTRY_ACTOR_NAME] = made
@@ -89,38 +89,42 @@ class WholeSystem(LocalSystem):
         return found
 
     def primary(self, name: str) -> Primary:
-        found = self.surroundings.services[primary_name(name)]
+        found = self.surroundings.services[primary_actor_name(name)]
         assert isinstance(found, Primary)
         return found
 
     async def create(self, name: str) -> str:
         entry = await self.registry.create(name, "enam", "enam", "disabled")
         await self.registry.wake(name)
-        await self.query(primary_name(name), "CREATE TABLE t (n INTEGER)", database_id=entry.database_id)
+        await self.query(
+            primary_actor_name(name), "CREATE TABLE t (n INTEGER)", database_id=entry.database_id
+        )
         return entry.database_id
 
     async def write(self, name: str, *numbers: int) -> Bookmark:
         database_id = (await self.registry.wake(name)).database_id
         sql = "INSERT INTO t VALUES (?)"
-        answers = [await self.query(primary_name(name), sql, n, database_id=database_id) for n in numbers]
+        answers = [
+            await self.query(primary_actor_name(name), sql, n, database_id=database_id) for n in numbers
+        ]
         return Bookmark.parse(answers[-1].bookmark)
 
     async def rows(self, name: str, bookmark: str = "") -> list[object]:
         database_id = (await self.registry.wake(name)).database_id
         answer = await self.query(
-            primary_name(name), "SELECT n FROM t ORDER BY n", bookmark=bookmark, database_id=database_id
+            primary_actor_name(name), "SELECT n FROM t ORDER BY n", bookmark=bookmark, database_id=database_id
         )
         return [row[0] for row in answer.results[0].rows]
 
     async def uploaded(self) -> None:
         """All that was acknowledged is held."""
-        for one in (self.registry.primary, *self.surroundings.services.values()):
+        for one in (self.registry.catalogue_primary, *self.surroundings.services.values()):
             if isinstance(one, Primary):
                 archiving = archiving_of(one)
                 await until(partial(has_begun, archiving))
-                place = one.replicator.core.commit_position if one.replicator else None
+                place = one.replicator.state_machine.commit_position if one.replicator else None
                 assert place is not None
-                await archiving.flush(place)
+                await archiving.upload_log_through(place)
 
 
 async def has_begun(archiving: ArchiveManager) -> bool:
@@ -130,7 +134,7 @@ async def has_begun(archiving: ArchiveManager) -> bool:
 def first(tmp_path: Path) -> WholeSystem:
     """A system that is founded as they are."""
     cold = tmp_path / "cold"
-    record = SystemRecord(SYSTEM_RECORD_VERSION, "first", "0123456789abcdef", "secret")
+    record = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "first", "0123456789abcdef", "secret")
     marker.claim_store(open_store(str(cold)), OwnerMarker(record.system_id, record.registry_id))
     return WholeSystem(tmp_path / "first", cold, record)
 
@@ -177,13 +181,13 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
         await old.uploaded()
         for name in ("shop", "stock"):
             lost[name] = await old.write(name, 4)
-        held[REGISTRY_DATABASE] = committed_of(old.registry.primary)
+        held[REGISTRY_DATABASE_NAME] = committed_of(old.registry.catalogue_primary)
         await old.create("late")  # so the catalogue's last upload does not name it
-        await archiving_of(old.primary("late")).flush(committed_of(old.primary("late")))
+        await archiving_of(old.primary("late")).upload_log_through(committed_of(old.primary("late")))
 
     async def live_again() -> None:
         found = await new.registry.recovered()
-        assert [one.name for one in found.databases] == [REGISTRY_DATABASE, "shop", "stock"]
+        assert [one.name for one in found.databases] == [REGISTRY_DATABASE_NAME, "shop", "stock"]
         for name in ("shop", "stock"):
             assert of(found, name).bookmark == str(held[name])
             assert await new.rows(name, str(held[name])) == [1, 2, 3]
@@ -193,7 +197,7 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
             assert await new.rows(name, str(place)) == [1, 2, 3, 5]
             assert str(place) > str(lost[name]), "bookmarks only grow"
             assert not (await new.primary(name).time_travel.verify_restore()).problems
-        assert of(found, REGISTRY_DATABASE).bookmark == str(held[REGISTRY_DATABASE])
+        assert of(found, REGISTRY_DATABASE_NAME).bookmark == str(held[REGISTRY_DATABASE_NAME])
         assert not (await new.registry.status()).problems
         (late,) = recovery.databases_missing_from_catalogue(str(new.settings.cold), found.known_database_ids)
         assert late not in found.known_database_ids
@@ -202,13 +206,13 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
     asyncio.run(within(old, live))
     new = second(tmp_path)
     assert new.record.rebuilt is not None
-    assert new.record.rebuilt.bookmark == str(held[REGISTRY_DATABASE])
+    assert new.record.rebuilt.bookmark == str(held[REGISTRY_DATABASE_NAME])
     asyncio.run(within(new, live_again))
 
 
 def committed_of(primary: Primary) -> Bookmark:
     assert primary.replicator is not None
-    place = primary.replicator.core.commit_position
+    place = primary.replicator.state_machine.commit_position
     assert place is not None
     return place
 
@@ -241,7 +245,7 @@ def test_cut_after_each_step_the_next_start_goes_on_and_nothing_is_rebuilt_twice
         await new.registry.ready()
 
     async def answers(name: str) -> bool:
-        return primary_name(name) in new.surroundings.services
+        return primary_actor_name(name) in new.surroundings.services
 
     old = first(tmp_path)
     asyncio.run(within(old, live))

@@ -95,7 +95,7 @@ def test_a_restore_check_that_fails_says_so_and_is_tried_again_before_long(
     problems: list[str] = []
 
     async def verify() -> Verified:
-        problems.append(drill.problem)
+        problems.append(drill.problem_message)
         found = outcomes.pop(0)
         if found is None:
             raise Unreachable("cold storage", "it is away")
@@ -105,7 +105,7 @@ def test_a_restore_check_that_fails_says_so_and_is_tried_again_before_long(
         task = asyncio.create_task(drill.run())
 
         async def found() -> bool:
-            return "a page" in drill.problem
+            return "a page" in drill.problem_message
 
         await until(found)
         task.cancel()

@@ -247,7 +247,7 @@ def test_imported_file_cannot_bring_a_feed(system, tmp_path):
 
 
 def test_table_lists_hide_the_feed(db):
-    assert db.execute(table_sql._TABLES_SQL).rows == [("orders", "table")]
+    assert db.execute(table_sql._LIST_TABLES_SQL).rows == [("orders", "table")]
 
 
 def test_bad_arguments(db):

@@ -193,7 +193,10 @@ def test_endless_runs_block_no_other_live_query_and_end_with_their_clients(db, o
         next(live)
 
     async def is_running():
-        copies = [await process.peers.call(one, "queries") for one in ("primary:shop", "replica:shop:local")]
+        copies = [
+            await process.peers.call(one, "list_running_queries")
+            for one in ("primary:shop", "replica:shop:local")
+        ]
         return any(one.sql == counting for queries in copies for one in queries)
 
     async def until_running(*, expected):

@@ -188,8 +188,8 @@ def test_internal_tables_stay_out_of_table_lists(indexed):
     engine.dispose()
     for listing in (
         completion._TABLE_AND_VIEW_NAMES_SQL,
-        table_sql._TABLES_SQL,
-        f"SELECT name FROM sqlite_schema WHERE {dot_commands._EXCLUDE_INTERNAL_OBJECTS_SQL}",
+        table_sql._LIST_TABLES_SQL,
+        f"SELECT name FROM sqlite_schema WHERE {dot_commands._USER_SCHEMA_OBJECTS_FILTER_SQL}",
     ):
         assert [row[0] for row in indexed.execute(listing) if not row[0].startswith("sqlite_")] == ["docs"]
     assert indexed.execute(database_routes._COUNT_TABLES_SQL).rows == [(1,)]

@@ -10,7 +10,7 @@ from raylite.actors.host import monitor
 from raylite.actors.host.host import Host
 from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
 from raylite.policies.errors import Cancelled, StatementError
-from raylite.policies.hosting import HostAssignments
+from raylite.policies.hosting import HostActorAssignments
 from raylite.policies.query import Mode, Query, Statement, error_from_failure
 from raylite.policies.system import PrimaryConfig
 
@@ -30,10 +30,10 @@ async def hosted(path):
         )
         for name in NAMES
     ]
-    await host.assign(HostAssignments(1, tuple(configs)))
+    await host.apply_guest_assignments(HostActorAssignments(1, tuple(configs)))
 
     async def query(name, sql):
-        guest = host.guests.find_running_guest(f"primary:{name}")
+        guest = host.guest_supervisor.find_running_guest(f"primary:{name}")
         system.surroundings.services[guest.name] = guest
         try:
             return await system.query(guest.name, sql, database_id=name * 16, seconds=60.0)
@@ -63,12 +63,12 @@ def test_totals_do_not_fall_when_a_guest_closes_and_name_no_database(tmp_path):
             before = await counters(host)
             assert before["raylite_writes_total", None] == before["raylite_query_seconds_bucket", "+Inf"] == 3
             assert before["raylite_errors_total", None] == 1
-            await host.assign(HostAssignments(2, actors_to_close=("primary:a",)))
+            await host.apply_guest_assignments(HostActorAssignments(2, actors_to_close=("primary:a",)))
             assert await counters(host) == before
             metrics = await host.metrics()
             assert {tags.get("database") for _, _, tags in metrics} == {None, "_hosted"}
             assert [value for name, value, _ in metrics if name == "raylite_host_guests"] == [2]
-            assert await host.flush() == {}
+            assert await host.flush_to_cold_storage() == {}
 
     asyncio.run(body())
 
@@ -97,10 +97,10 @@ def test_queries_of_guests_are_listed_and_cancelled(tmp_path):
         async with hosted(tmp_path) as (host, _), asyncio.timeout(60):
             query = Query("b" * 16, Mode.RUN, (Statement(endless),), "", 60.0, number=0x5F3A)
             reply = asyncio.create_task(host.call_guest("primary:b", "ask", encode_wire_message(query)))
-            while not (running := await host.queries()):
+            while not (running := await host.list_running_queries()):
                 await asyncio.sleep(0.01)
             assert (running[0].actor, running[0].query_id) == ("primary:b", query.number)
-            await host.call_guest("primary:b", "cancel", query.number)
+            await host.call_guest("primary:b", "cancel_query", query.number)
             assert isinstance(error_from_failure(decode_wire_message(await reply)), Cancelled)
 
     asyncio.run(body())

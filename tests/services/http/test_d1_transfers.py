@@ -19,7 +19,7 @@ from tests.services.http.test_d1_rest import D1, JSON, SHOP, code, query
 from raylite.actors.platform import log
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.features.transfer import ReadExport, RunImport
+from raylite.policies.features.transfer import ReadExportPartRequest, RunImportRequest
 from raylite.policies.tokens import Scope as May
 
 EXPORT, IMPORT = f"{SHOP}/export", f"{SHOP}/import"
@@ -189,7 +189,7 @@ def test_a_new_export_takes_the_place_of_one_that_was_fetched(
         assert code(full) == (429, 7500)
         assert full.headers["retry-after"] == "1"
         asked = [kind for _, kind in client.databases.drivers["shop"].requests]
-        assert asked.count("OpenExport") == 2
+        assert asked.count("StartExportRequest") == 2
         assert (await client.send("GET", links[1])).status == 200
         last = path_of((await exported(client))["result"]["signed_url"])
         found = [(await client.send("GET", one)).status for one in (*links, last)]
@@ -278,7 +278,7 @@ def test_import_refuses_a_cut_download_of_an_export(tmp_path):
 
 def test_an_import_whose_answer_is_lost_says_that_nobody_knows(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
-        client.databases.drivers["shop"].lost = {RunImport}
+        client.databases.drivers["shop"].lost = {RunImportRequest}
         unknown = await imported(client, FILE)
         assert unknown["status"] == "error"
         assert "may or may not have taken effect" in unknown["error"]
@@ -466,7 +466,7 @@ def test_the_applications_end_ends_transfers_and_removes_their_files(
         await query(client, ROWS)
         place, ingest = await placed(client, FILE)
         assert (await put(client, place["upload_url"], FILE)).status == 200
-        client.databases.drivers["shop"].stuck = {ReadExport, RunImport}
+        client.databases.drivers["shop"].stuck = {ReadExportPartRequest, RunImportRequest}
         states = await result(client, EXPORT, POLLING), await result(client, IMPORT, ingest)
         assert [one["status"] for one in states] == ["active", "active"]
         assert files(client)

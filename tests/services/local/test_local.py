@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 import raylite
-from raylite.actors.local.system import LOCAL_NODE, LocalSystem
+from raylite.actors.local.system import LOCAL_NODE_ID, LocalSystem
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.storage.generation import DatabaseFileGeneration
@@ -30,7 +30,7 @@ from raylite.policies.errors import (
     ParameterError,
     Unreachable,
 )
-from raylite.policies.system import REGISTRY_ACTOR_NAME, Settings, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, Settings, primary_actor_name
 from raylite.router.client import api
 from raylite.router.client.admin import open_database_handle
 from raylite.router.client.runtime import Runtime
@@ -121,14 +121,18 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
         runtime = Runtime(
             msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), peers=surroundings
         )
-        entry = await surroundings.call(REGISTRY_ACTOR_NAME, "create", "shop", "", LOCAL_NODE, "auto")
-        database = open_database_handle(runtime, entry, LOCAL_NODE)
+        entry = await surroundings.call(REGISTRY_ACTOR_NAME, "create", "shop", "", LOCAL_NODE_ID, "auto")
+        database = open_database_handle(runtime, entry, LOCAL_NODE_ID)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
-        system._actors_by_name[primary_name("shop")].environment.crash(RuntimeError("a fault"))
+        system._actors_by_name[primary_actor_name("shop")].environment.crash_and_restart_actor(
+            RuntimeError("a fault")
+        )
         await database.prepare("INSERT INTO t VALUES (2)").run()
         assert await database.prepare("SELECT n FROM t").raw() == [[1], [2]]
         await runtime.close()
-        system._actors_by_name[primary_name("shop")].environment.crash(RuntimeError("another one"))
+        system._actors_by_name[primary_actor_name("shop")].environment.crash_and_restart_actor(
+            RuntimeError("another one")
+        )
         await system.stop()
         assert not system.primary_and_replica_names
 
@@ -150,7 +154,9 @@ class World:
 
     async def rows(self, entry: DatabaseEntry) -> set[Any]:
         """What the table of this database has."""
-        found = await (open_database_handle(self.runtime, entry, LOCAL_NODE)).prepare("SELECT n FROM t").raw()
+        found = (
+            await (open_database_handle(self.runtime, entry, LOCAL_NODE_ID)).prepare("SELECT n FROM t").raw()
+        )
         return {number for (number,) in found}
 
 
@@ -175,7 +181,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
 
     async def case(world: World) -> None:
         database = open_database_handle(
-            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE, "auto"), LOCAL_NODE
+            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE_ID, "auto"), LOCAL_NODE_ID
         )
         await database.exec("CREATE TABLE t (n)")
         call, numbers = world.surroundings.call, itertools.count()
@@ -193,14 +199,14 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
             found = await fork.prepare("SELECT count(*) AS n FROM t").first("n", timeout=10.0)
             assert found == number + 1
 
-    monkeypatch.setattr(DatabaseFileGeneration, "prepopulate_directory", refuse)
+    monkeypatch.setattr(DatabaseFileGeneration, "prepopulate_with_database_file", refuse)
     run(tmp_path, case)
 
 
 def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def case(world: World) -> None:
         database = open_database_handle(
-            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE, "auto"), LOCAL_NODE
+            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE_ID, "auto"), LOCAL_NODE_ID
         )
         await database.exec("CREATE TABLE t (n)")
         span = await database.span()
@@ -228,7 +234,9 @@ def test_a_deleted_database_leaves_no_connection_open(tmp_path: Path) -> None:
         counts = list[int]()
         for number in range(4):
             database = open_database_handle(
-                world.runtime, await world.ask("create", f"x{number}", "", LOCAL_NODE, "auto"), LOCAL_NODE
+                world.runtime,
+                await world.ask("create", f"x{number}", "", LOCAL_NODE_ID, "auto"),
+                LOCAL_NODE_ID,
             )
             await database.exec("CREATE TABLE t (n)")
             await world.ask("delete", f"x{number}")
@@ -244,8 +252,8 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
 
     async def case(world: World) -> None:
         ask, rows, acknowledged = world.ask, world.rows, set[int]()
-        shop = await ask("create", "shop", "", LOCAL_NODE, "auto")
-        database = open_database_handle(world.runtime, shop, LOCAL_NODE)
+        shop = await ask("create", "shop", "", LOCAL_NODE_ID, "auto")
+        database = open_database_handle(world.runtime, shop, LOCAL_NODE_ID)
         await database.exec("CREATE TABLE t (n)")
 
         async def write(numbers: Iterable[int]) -> None:
@@ -281,7 +289,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
         assert (await rows(await ask("undelete", shop.database_id))) == kept, "by the id that it had first"
         back = await ask("lookup", shop.database_id)
         await ask("delete", "shop")
-        await ask("create", "shop", "", LOCAL_NODE, "auto")
+        await ask("create", "shop", "", LOCAL_NODE_ID, "auto")
         with pytest.raises(DatabaseExists):
             await ask("undelete", back.database_id)
         old = await ask("undelete", back.database_id, "old")
@@ -290,7 +298,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
             await ask("undelete", old.database_id, "other")
         with pytest.raises(DatabaseNotFound):
             await ask("undelete", "never")
-        await ask("create", "empty", "", LOCAL_NODE, "auto")
+        await ask("create", "empty", "", LOCAL_NODE_ID, "auto")
         await ask("delete", "empty")
         with pytest.raises(NotAllowed, match="which has no data in cold storage"):
             await ask("undelete", "empty")
@@ -305,8 +313,8 @@ def test_a_database_whose_deletion_fails_answers_again(
         raise Unreachable("the catalogue", "it has no quorum")
 
     async def case(world: World) -> None:
-        shop = await world.ask("create", "shop", "", LOCAL_NODE, "auto")
-        database = open_database_handle(world.runtime, shop, LOCAL_NODE)
+        shop = await world.ask("create", "shop", "", LOCAL_NODE_ID, "auto")
+        database = open_database_handle(world.runtime, shop, LOCAL_NODE_ID)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         with monkeypatch.context() as patched:
             patched.setattr(Catalogue, "delete", refuse)

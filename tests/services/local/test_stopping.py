@@ -20,7 +20,7 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 
 
 def run(directory, case):
@@ -121,14 +121,17 @@ def test_stop_during_start_waits_and_leaves_no_file_open(tmp_path, monkeypatch, 
 
 def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
     pause = Pause(monkeypatch, WalChunk, "read_and_encode")
-    start = initial_bookmark("shop")
+    start = empty_log_bookmark("shop")
     made = LogEntryWriter(1, start, 0, lambda: 0).create_empty_entry()
     made = msgspec.structs.replace(
         made,
         encoded_bytes_or_wal_chunk=WalChunk(decode_header(made.encoded_bytes_or_wal_chunk)[0], (), (), bytes),
     )
     window = SimpleNamespace(
-        first_ordinal=0, run=lambda *_: [made], chunk_at=lambda _: made, position_before_chunk=lambda _: start
+        first_chunk_ordinal=0,
+        chunks_in_range=lambda *_: [made],
+        chunk_at_ordinal=lambda _: made,
+        position_before_chunk=lambda _: start,
     )
 
     async def main():

@@ -60,7 +60,7 @@ class Hour:
             self.now += timedelta(seconds=self._chance.expovariate(WRITES / HOUR))
             await self._write(number)
             if self._chance.random() < 0.1:
-                await archiving_of(self.primary).flush(Bookmark.parse(self.states[-1].bookmark))
+                await archiving_of(self.primary).upload_log_through(Bookmark.parse(self.states[-1].bookmark))
             if number % 100 == 50:
                 self.primary = await restarted(self._system, f"primary-{number}")
                 self._shown = (

@@ -21,7 +21,7 @@ from raylite.policies.query import Query, Statement
 from raylite.policies.status import QueryInFlight
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.ports import TargetDatabase
-from raylite.router.http.request_session import RequestSession
+from raylite.router.http.request_session import HttpRequestDatabaseSession
 from raylite.router.http.requests import StatementGroup
 from raylite.router.query.router import Router
 
@@ -45,7 +45,7 @@ async def found(system: LocalSystem) -> tuple[ActorService, QueryInFlight]:
     """A query that has been under way for a while, and who runs it."""
     for _ in itertools.count():
         for service in (*system.surroundings.services.values(),):
-            for one in await service.queries():
+            for one in await service.list_running_queries():
                 if one.seconds > limits.SLOW_QUERY_THRESHOLD_SECONDS:
                     return service, one
         await asyncio.sleep(0.01)
@@ -54,7 +54,7 @@ async def found(system: LocalSystem) -> tuple[ActorService, QueryInFlight]:
 
 async def gone(system: LocalSystem) -> None:
     """Returns once nothing is under way."""
-    while any([await one.queries() for one in system.surroundings.services.values()]):
+    while any([await one.list_running_queries() for one in system.surroundings.services.values()]):
         await asyncio.sleep(0.01)
 
 
@@ -63,7 +63,7 @@ def ended(asked: Callable[[AsyncDatabase], Awaitable[object]], kind: type[Except
         asking = asyncio.ensure_future(asked(database))
         service, one = await found(system)
         assert "WITH RECURSIVE" in one.sql
-        await service.cancel(one.query_id)
+        await service.cancel_query(one.query_id)
         with pytest.raises(kind, match="cancelled"):
             await asking
         await gone(system)
@@ -99,9 +99,9 @@ def test_a_transaction_that_waits_for_its_caller_is_shown_and_can_be_ended(tmp_p
         service = system.surroundings.services["primary:shop"]
         tx = database.transaction()
         await tx.prepare("INSERT INTO t (a) VALUES (?)").bind(1).run()
-        (one,) = await service.queries()
+        (one,) = await service.list_running_queries()
         assert one.sql.endswith("began with) INSERT INTO t (a) VALUES (?)")
-        await service.cancel(one.query_id)
+        await service.cancel_query(one.query_id)
         with pytest.raises(TransactionLost, match="cancelled"):
             await tx.commit()
         await gone(system)
@@ -139,7 +139,7 @@ def test_no_read_over_http_runs_on_the_writer(tmp_path: Path, monkeypatch: pytes
         driver = Driver(system)
         target = TargetDatabase(Router("shop", "weur", driver, driver), system.database_id)
         for may_write in (True, False):
-            reader = RequestSession(target, None, may_write=may_write)
+            reader = HttpRequestDatabaseSession(target, None, may_write=may_write)
             asked = await reader.run([StatementGroup((Statement(f"SELECT {may_write:d} AS a"),))])
             assert asked.answer.results[0].rows == [(may_write,)]
         assert texts

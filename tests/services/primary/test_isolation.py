@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from tests.services.local_system import LocalSystem
 
 from raylite.actors.features.calls.pool import FunctionProcessPool
-from raylite.actors.hosting import ProcessContext
+from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.database import FileChangeApplier
 from raylite.actors.scheduler import memory
 from raylite.actors.scheduler import resources as shared
-from raylite.actors.scheduler.resources import SqlResources
-from raylite.actors.scheduler.workers import DatabaseWorkers
+from raylite.actors.scheduler.resources import SqlExecutionResources
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.sqlite.engine import Engine
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded, NotPrimary, Overloaded, StatementError, TransactionLost
@@ -35,9 +35,11 @@ HEAP_BYTES = 128 << 20
 
 
 class Tenants:
-    """Two primaries that share one `SqlResources`."""
+    """Two primaries that share one `SqlExecutionResources`."""
 
-    def __init__(self, system: LocalSystem, resources: SqlResources, shop: Primary, blog: Primary) -> None:
+    def __init__(
+        self, system: LocalSystem, resources: SqlExecutionResources, shop: Primary, blog: Primary
+    ) -> None:
         self.system, self.resources, self.shop, self.blog = system, resources, shop, blog
 
     def start(self, primary: Primary, sql: str, mode: Mode = Mode.RUN, **fields: Any) -> asyncio.Task[Answer]:
@@ -62,14 +64,18 @@ async def tenants(
 ) -> AsyncIterator[Tenants]:
     system = LocalSystem(path)
     system.settings = replace(system.settings, config=config)
-    resources = SqlResources.for_host("host", config, system.surroundings.crash)
-    patch.setattr(
-        ProcessContext,
-        "for_dedicated_actor",
-        lambda *_: ProcessContext(None, resources, FunctionProcessPool(config, 1)),
+    resources = SqlExecutionResources.for_shared_host_actor(
+        "host", config, system.surroundings.crash_and_restart_actor
     )
     patch.setattr(
-        ProcessContext, "stop_unless_owned_by_host", lambda hosting: hosting.function_process_pool.stop()
+        SharedProcessResources,
+        "for_dedicated_actor",
+        lambda *_: SharedProcessResources(None, resources, FunctionProcessPool(config, 1)),
+    )
+    patch.setattr(
+        SharedProcessResources,
+        "stop_unless_owned_by_host",
+        lambda hosting: hosting.function_process_pool.stop(),
     )
     try:
         async with asyncio.timeout(120):
@@ -78,7 +84,7 @@ async def tenants(
             entry: Any = SimpleNamespace(database_id="fedcba9876543210", name="blog")
             made = Tenants(system, resources, shop, await system.start_another(entry, lambda *_: None))
             for primary in (made.shop, made.blog):
-                await primary.up()
+                await primary.wait_until_started()
                 await made.run(primary, "CREATE TABLE t (a)")
                 await made.run(primary, f"INSERT INTO t VALUES ('{primary.config.database}')")
             yield made
@@ -96,7 +102,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 async def cancel(primary: Primary, number: int, *tasks: asyncio.Task[Answer]) -> None:
     assert not any(task.done() for task in tasks)
-    await primary.cancel(number)
+    await primary.cancel_query(number)
     errors = await asyncio.gather(*tasks, return_exceptions=True)
     assert {type(one).__name__ for one in errors} == {"Cancelled"}
 
@@ -320,10 +326,13 @@ def test_stop_waits_for_the_jobs_of_its_own_guest_without_a_limit(monkeypatch: p
 
     async def main() -> None:
         crashes: list[BaseException] = []
-        resources, release = SqlResources.for_host("host", DEFAULT_CONFIG, pytest.fail), threading.Event()
+        resources, release = (
+            SqlExecutionResources.for_shared_host_actor("host", DEFAULT_CONFIG, pytest.fail),
+            threading.Event(),
+        )
         stuck, other = (
-            DatabaseWorkers("stuck", pytest.fail, resources),
-            DatabaseWorkers("other", crashes.append, resources),
+            DatabaseWorkerThreads("stuck", pytest.fail, resources),
+            DatabaseWorkerThreads("other", crashes.append, resources),
         )
         job = stuck.run(lambda: release.wait(60))
         stopping = asyncio.create_task(stuck.stop())
@@ -345,9 +354,9 @@ def test_drain_lets_a_transaction_finish_and_rejects_new_queries(
         async with tenants(tmp_path, monkeypatch) as host:
             shop = host.shop
             await host.run(shop, "INSERT INTO t VALUES (1)", transaction=b"t")
-            assert not await shop.drain(0.01)
+            assert not await shop.drain_queries(0.01)
             await host.run(shop, "SELECT 1")
-            draining = asyncio.create_task(shop.drain(60))
+            draining = asyncio.create_task(shop.drain_queries(60))
             with pytest.raises(NotPrimary):
                 await host.start(shop, "INSERT INTO t VALUES (2)")
             await host.run(shop, "INSERT INTO t VALUES (3)", transaction=b"t", step=1)

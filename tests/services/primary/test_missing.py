@@ -46,7 +46,7 @@ def test_followers_forget_a_primary_whose_database_is_gone(tmp_path: Path) -> No
         last = boottime()
 
         async def would_be_reported_again() -> bool:
-            return boottime() - last > 2 * limits.LEASE_SECONDS
+            return boottime() - last > 2 * limits.MIN_LEADER_LEASE_SECONDS
 
         await until(would_be_reported_again, 15)
         assert len(system.surroundings.missing) == 5
@@ -63,7 +63,7 @@ def test_a_follower_in_anothers_directory_answers_nothing_and_says_why(tmp_path:
         wrong = system.start_follower(4)
         connection = await wrong.dial("follower:4")
         with pytest.raises(ForeignDirectory):
-            await connection.call(m.InspectLog(system.database_id), 5)
+            await connection.call(m.LogStatusRequest(system.database_id), 5)
         connection.close()
         assert "follower:3" in (await wrong.status()).problems[0]
         await system.query(PRIMARY, "INSERT INTO t VALUES (2, 'without it')")
@@ -99,7 +99,7 @@ def test_a_follower_whose_directory_does_not_say_whose_it_is_answers_nothing_and
         wrong = system.start_follower(4)
         connection = await wrong.dial("follower:4")
         with pytest.raises(Corrupt):
-            await connection.call(m.InspectLog(system.database_id), 5)
+            await connection.call(m.LogStatusRequest(system.database_id), 5)
         connection.close()
         assert OWNER_FILE in (await wrong.status()).problems[0]
         await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'without it')")

@@ -90,7 +90,7 @@ def test_expected_read_never_writes(tmp_path: Path, actor: str) -> None:
             ("PRAGMA user_version = 7", Mode.RUN),
             ("SELECT 1; DROP TABLE t", Mode.SCRIPT),
         ]:
-            with pytest.raises(Error, match=RESEND_AS_WRITE_RESPONSE.error):
+            with pytest.raises(Error, match=RESEND_AS_WRITE_RESPONSE.error_class_name):
                 await shop.send(actor, sql, mode=mode, expect_read=True)
         after = await shop.send(PRIMARY, "SELECT a FROM t")
         assert (after.bookmark, after.results[0].rows) == (before, [])
@@ -203,7 +203,9 @@ def test_stop_interrupts_a_running_write_and_can_be_repeated(tmp_path: Path) -> 
         running, queued = shop.submit(f"INSERT INTO t {ENDLESS}"), shop.submit("CREATE TABLE u (a)")
         async with asyncio.timeout(15):
             await asyncio.gather(shop.primary.stop(), shop.primary.stop())
-        errors = [one.error for one in await asyncio.gather(running, queued) if isinstance(one, Failure)]
+        errors = [
+            one.error_class_name for one in await asyncio.gather(running, queued) if isinstance(one, Failure)
+        ]
         assert errors == ["NoReply", "Unreachable"]
         assert not shop.primary.queries_in_progress()
 

@@ -49,7 +49,7 @@ def test_the_next_primary_knows_it_whatever_it_begins_with(tmp_path: Path) -> No
             primary = await restarted(system, directory)
             await is_there_once(system, first)
         place = Bookmark.parse(first.bookmark)
-        await archiving_of(primary).flush(place)
+        await archiving_of(primary).upload_log_through(place)
         await trimmed(system, place)
         await restarted(system, "with what only cold storage holds")
         await is_there_once(system, first)

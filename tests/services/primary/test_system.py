@@ -15,7 +15,7 @@ from tests.services.local_system import LocalSystem
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import (
     BookmarkError,
     Error,
@@ -215,7 +215,7 @@ def test_bookmarks_that_do_not_belong_are_refused_everywhere(tmp_path: Path) -> 
         here = Bookmark.parse(written.bookmark)
         forged = Bookmark(here.epoch, here.sequence, here.history, bytes(12))
         beyond = Bookmark(here.epoch, here.sequence + 1000, here.history, here.digest)
-        foreign = initial_bookmark("another database")
+        foreign = empty_log_bookmark("another database")
         for actor in (PRIMARY, "replica:shop:weur"):
             for wrong in (str(forged), str(beyond), str(foreign), "not a bookmark"):
                 with pytest.raises(BookmarkError):

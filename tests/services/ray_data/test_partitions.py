@@ -14,9 +14,9 @@ from raylite.policies.query import Value
 from raylite.router.client.sync import Database
 from raylite.router.ray_data.dataset import rows_to_arrow_table
 from raylite.router.ray_data.partitions import (
-    Column,
     ColumnKind,
     PartitionedReadPlan,
+    TypedResultColumn,
     plan_partitioned_read,
     read_partition,
 )
@@ -52,9 +52,9 @@ def test_parts_are_read_by_different_replicas_and_together_are_all_rows(
     made = plan_partitioned_read(shop, "SELECT * FROM t WHERE b >= ? -- all;\n;", [10], 8, "", REGIONS)
     assert [one.region for one in made.partitions] == [*REGIONS] * 4
     assert made.columns == (
-        Column("a", ColumnKind.INTEGER, 100, 99 * 99),
-        Column("b", ColumnKind.INTEGER, 10, 99),
-        Column("c", ColumnKind.TEXT),
+        TypedResultColumn("a", ColumnKind.INTEGER, 100, 99 * 99),
+        TypedResultColumn("b", ColumnKind.INTEGER, 10, 99),
+        TypedResultColumn("c", ColumnKind.TEXT),
     )
     assert sorted(rows_of(made, kept)) == [[n * n, n, "x"] for n in range(10, 100)]
     served = {
@@ -102,7 +102,10 @@ def test_columns_of_one_name_are_told_apart_as_sqlite_does(shop: Database, kept:
 def test_rows_without_a_number_belong_to_the_first_part(shop: Database, kept: PythonSystem) -> None:
     shop.exec("INSERT INTO t VALUES (1, NULL, NULL), (2, 1.5, 'x'), (3, 2, NULL), (4, NULL, 'y')")
     made = plan_partitioned_read(shop, "SELECT b, c FROM t", [], 3, "b", REGIONS)
-    assert made.columns == (Column("b", ColumnKind.REAL, 1.5, 2), Column("c", ColumnKind.TEXT))
+    assert made.columns == (
+        TypedResultColumn("b", ColumnKind.REAL, 1.5, 2),
+        TypedResultColumn("c", ColumnKind.TEXT),
+    )
     parts = [read_partition(made, part, kept.database())[1:] for part in made.partitions]
     assert sorted(map(repr, parts[0])) == ["[1.5, 'x']", "[None, 'y']", "[None, None]"]
     assert sum(map(len, parts)) == 4

@@ -151,7 +151,7 @@ def test_deleted_database_is_left_out(monkeypatch):
 
     async def delete_first(entry):
         if entry.name == "tenant-gone":
-            await process.peers.registry(60).delete(entry.name)
+            await process.peers.registry_proxy(60).delete(entry.name)
         return await open_entry(entry)
 
     monkeypatch.setattr(api, "open_database_from_entry", delete_first)

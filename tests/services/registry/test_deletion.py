@@ -14,7 +14,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import NotPrimary
 
 
@@ -24,9 +24,9 @@ def test_a_dropped_database_stays_dropped_through_restarts_and_late_messages(tmp
         copies = tmp_path / "databases" / system.database_id
         (copies / "primary").mkdir(parents=True)
         for index in range(5):
-            assert await system.ask_follower(index, m.Drop(system.database_id)) == m.Dropped(
-                system.database_id
-            )
+            assert await system.ask_follower(
+                index, m.DeleteDatabaseLogRequest(system.database_id)
+            ) == m.DeleteDatabaseLogReply(system.database_id)
         assert not copies.exists()
         primary = system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
@@ -37,14 +37,14 @@ def test_a_dropped_database_stays_dropped_through_restarts_and_late_messages(tmp
             follower = system.start_follower(index)
             member = system.members.current[index]
             late: list[m.FollowerRequest] = [
-                m.Join(system.database_id),
-                m.Bootstrap(system.database_id, member.incarnation, system.members),
-                m.Promise(system.database_id, member.incarnation, 1, 99, "dir"),
+                m.CreateLogRequest(system.database_id),
+                m.BootstrapLogRequest(system.database_id, member.incarnation, system.members),
+                m.EpochPromiseRequest(system.database_id, member.incarnation, 1, 99, "dir"),
             ]
             for message in late:
                 answer = await system.ask_follower(index, message)
                 assert isinstance(answer, m.NoSuchLog)
-                assert answer.dropped
+                assert answer.is_database_deleted
             status = await follower.status()
             assert (status.databases, status.problems) == (0, ())
 
@@ -59,7 +59,9 @@ def test_a_replica_of_an_earlier_database_of_that_name_gets_nothing_of_this_one(
     async def case(system: LocalSystem) -> None:
         follower = system.surroundings.services["follower:0"]
         connection = await follower.dial(PRIMARY, lambda connection, payload: None)
-        earlier = m.Follow("another", "replica:shop:weur", "weur", initial_bookmark("another"), 0)
+        earlier = m.ReplicaSubscribeRequest(
+            "another", "replica:shop:weur", "weur", empty_log_bookmark("another"), 0
+        )
         with pytest.raises(NotPrimary):
             await connection.call(earlier, 2)
         connection.close()
@@ -84,8 +86,12 @@ def test_a_copy_in_use_is_left_alone_until_it_is_free(tmp_path: Path) -> None:
         system.database_id = "another"
         used = tmp_path / "databases" / "another" / "primary"
         with holding(used):  # what else is deleted does not wait for that
-            assert await system.ask_follower(0, m.Drop("another")) == m.NoSuchLog("another", 0, dropped=True)
-        assert await system.ask_follower(0, m.Drop("another")) == m.Dropped("another")
+            assert await system.ask_follower(0, m.DeleteDatabaseLogRequest("another")) == m.NoSuchLog(
+                "another", 0, is_database_deleted=True
+            )
+        assert await system.ask_follower(
+            0, m.DeleteDatabaseLogRequest("another")
+        ) == m.DeleteDatabaseLogReply("another")
         assert not (tmp_path / "databases" / "another").exists()
 
     run(tmp_path, case)

@@ -23,7 +23,7 @@ from raylite.actors.registry.placement.start_queue import CONCURRENT_STARTS_PER_
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unreachable
-from raylite.policies.features.transfer import CloseTransfer, OpenExport
+from raylite.policies.features.transfer import CloseTransferRequest, StartExportRequest
 from raylite.policies.query import Mode, Query, Statement
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import REGISTRY_ACTOR_NAME
@@ -66,7 +66,7 @@ def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: 
             return world.starts("replica:a:weur") == 1
 
         await until(complete)
-        await world.now._route_publisher.flush()
+        await world.now._route_publisher.publish_pending_changes()
         assert list(world.cluster.table.routes) == ["a"]
         started = len(world.cluster.done)
         await world.now.wake("a")
@@ -133,7 +133,7 @@ def test_an_idle_database_is_settled_then_its_actors_end_and_routers_are_told(tm
         assert list(world.cluster.table.routes) == ["b"]
         asleep = await world.now.lookup("a")
         assert (asleep.is_hibernating, asleep.members) == (True, world.cluster.settles)
-        await world.now.record_members(
+        await world.now.record_raft_membership(
             asleep.database_id, Members((Member("follower:0", "of a former primary"),))
         )
         assert (await world.now.lookup("a")).members == world.cluster.settles
@@ -219,7 +219,7 @@ def test_whatever_is_under_way_is_no_idleness_however_long_it_takes() -> None:
     query = Query("0123456789abcdef", Mode.RUN, (Statement("SELECT 1"),), "", 10.0)
     now = 105.0
     assert idleness.idle_seconds == 5
-    with idleness.track_query(query), idleness.track_query(query):
+    with idleness.mark_busy_during_query(query), idleness.mark_busy_during_query(query):
         now = 200.0
         assert idleness.idle_seconds == 0
     assert idleness.idle_seconds == 0
@@ -266,9 +266,9 @@ def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_t
         assert (await primary.status()).cold == status.bookmark  # all of it is in cold storage
         with pytest.raises((Unreachable, NotPrimary)):
             await system.ask_once("primary:shop", "SELECT 1")
-        found = await system.ask_follower(0, m.InspectLog(system.database_id))
-        assert isinstance(found, m.LogStatus)
-        assert found.lease_seconds == 0
+        found = await system.ask_follower(0, m.LogStatusRequest(system.database_id))
+        assert isinstance(found, m.LogStatusReply)
+        assert found.lease_seconds_left == 0
         system.forget_connections()
         system.start_primary("another")
         assert (await system.query("primary:shop", "SELECT a FROM t")).results[0].rows == [(1,)]
@@ -317,9 +317,9 @@ def test_primary_with_an_open_export_is_not_idle(tmp_path):
     async def case(system):
         await system.query(PRIMARY, "SELECT 1")
         idleness = system.surroundings.services[PRIMARY].idle_timer
-        opened = await system.ask(PRIMARY, OpenExport(system.database_id, "", 30.0))
+        opened = await system.ask(PRIMARY, StartExportRequest(system.database_id, "", 30.0))
         assert idleness.idle_seconds == 0
-        await system.ask(PRIMARY, CloseTransfer(opened.transfer_id))
+        await system.ask(PRIMARY, CloseTransferRequest(opened.transfer_id))
         assert idleness.idle_seconds > 0
 
     run_system(tmp_path, case)
@@ -333,7 +333,7 @@ def test_database_stays_awake_while_rays_head_is_down(tmp_path: Path) -> None:
         await world.create("a")
         hibernating(world)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(world.cluster, "nodes", no_head)
+            patch.setattr(world.cluster, "live_nodes", no_head)
             with pytest.raises(Unreachable):
                 await world.now.hibernate_if_idle(await id_of(world, "a"))
         assert ("quiesce", "primary:a") not in world.cluster.done

@@ -14,7 +14,7 @@ def test_placement_reaches_the_registry(monkeypatch):
 
     async def record(registry, name, *arguments, **options):
         entry = await create(registry, name, *arguments, **options)
-        created[name] = entry.placement
+        created[name] = entry.placement_mode
         return entry
 
     monkeypatch.setattr(Registry, "create", record)

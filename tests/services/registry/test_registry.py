@@ -82,7 +82,7 @@ class World:
 
     async def survey(self) -> None:
         """Have the registry notice a change of nodes."""
-        await self.now._node_surveyor.nodes_eligible_for_actors()
+        await self.now._follower_node_monitor.nodes_eligible_for_actors()
 
     def starts(self, replica: str) -> int:
         return [one[:2] for one in self.cluster.done].count(("replica", replica))
@@ -97,7 +97,7 @@ class World:
             return self.starts(f"replica:{name}:weur") > before
 
         await until(started)
-        await self.now._route_publisher.flush()
+        await self.now._route_publisher.publish_pending_changes()
         assert entry.members is not None
         return sorted(one.follower for one in entry.members.current)
 
@@ -224,7 +224,7 @@ def test_who_the_members_are_is_what_the_log_says_whatever_was_noted(tmp_path: P
         first, *others = members.current
         noted = Members((Member(first.follower, "another"), *others))
         everybody = {one.follower for one in members.current}
-        assert await find_followers_holding_logs(world.now.primary.dial, {database: noted}) == {
+        assert await find_followers_holding_logs(world.now.catalogue_primary.dial, {database: noted}) == {
             database: everybody
         }
 
@@ -282,7 +282,7 @@ def test_a_later_registrys_tables_are_newer_than_all_of_an_earlier_one(tmp_path:
         first = world.cluster.table.version
         await world.system.end(REGISTRY_ACTOR_NAME)
         world.registry()
-        await world.now.publish()
+        await world.now.publish_routing_table()
         assert world.cluster.table.version >> 32 > first >> 32
         assert sorted(world.cluster.table.routes) == ["a0", "a1", "a2"]
 
@@ -357,7 +357,7 @@ def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_p
         await world.registry("another").ready()
         await world.now.create("a", "", "enam", "auto")
         assert (await world.now.overview()).tolerated_node_losses == 0
-        assert await world.now.find_colocated_followers() == {}
+        assert await world.now.find_followers_sharing_nodes() == {}
         for number in (6, 7):
             world.system.start_follower(number)
         world.cluster.alive += [Node(str(number), "weur") for number in (5, 6, 7)]
@@ -368,10 +368,10 @@ def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_p
 
         await until(has_room)
         leave = ("follower:4", "follower:3", "follower:2")
-        assert await world.now.find_colocated_followers() == {"a": leave, "_registry": leave}
+        assert await world.now.find_followers_sharing_nodes() == {"a": leave, "_registry": leave}
         came = [await world.now.replace_follower(one) for one in leave]
         assert sorted(came) == ["follower:5", "follower:6", "follower:7"]
-        assert await world.now.find_colocated_followers() == {"a": leave}
+        assert await world.now.find_followers_sharing_nodes() == {"a": leave}
 
     run(tmp_path, case)
 

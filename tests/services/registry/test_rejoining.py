@@ -48,7 +48,7 @@ async def rejoined(system: LocalSystem, primary: Primary, index: int) -> None:
     async with asyncio.timeout(20):
         while True:
             assert primary.replicator is not None
-            members = primary.replicator.core.members
+            members = primary.replicator.state_machine.members
             names = [one.follower for one in members.current]
             if before not in members.all_members and not members.incoming and before.follower in names:
                 system.members = members
@@ -130,6 +130,6 @@ def test_without_a_quorum_nobody_joins_anew(tmp_path: Path) -> None:
             await lose_disk(system, index)
         await asyncio.sleep(1.0)
         assert primary.replicator is not None
-        assert primary.replicator.core.members.current == system.members.current
+        assert primary.replicator.state_machine.members.current == system.members.current
 
     run(tmp_path, case)

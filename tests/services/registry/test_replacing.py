@@ -52,7 +52,7 @@ def run(directory: Path, case: Case, followers: int = 7) -> None:
 
 
 def members_of(primary: Primary) -> tuple[Member, ...]:
-    members = primary.replicator.core.members if primary.replicator else Members(())
+    members = primary.replicator.state_machine.members if primary.replicator else Members(())
     return () if members.incoming else members.current
 
 
@@ -138,7 +138,7 @@ def test_the_next_primary_goes_on_where_a_change_was_cut_off(tmp_path: Path) -> 
 
         async def begun() -> bool:
             assert primary.replicator is not None
-            leader = primary.replicator.core.leader
+            leader = primary.replicator.state_machine.leader
             return leader is not None and any(
                 one.follower_member is not None and one.follower_member.follower == "follower:5"
                 for one in leader.peers.values()
@@ -188,7 +188,7 @@ def test_without_a_quorum_nobody_is_asked_to_join(
         monkeypatch.setattr(limits, "FOLLOWER_GONE_SECONDS", 0.1)
         await asyncio.sleep(1.0)  # enough looks for one to be called gone
         assert primary.replicator is not None
-        leader = primary.replicator.core.leader
+        leader = primary.replicator.state_machine.leader
         assert leader is not None
         assert {
             one.follower_member.follower for one in leader.peers.values() if one.follower_member
@@ -285,7 +285,7 @@ def test_a_change_whose_newcomer_has_gone_is_given_up(tmp_path: Path, patient: N
 
     async def case(system: LocalSystem, primary: Primary) -> None:
         assert primary.replicator is not None
-        leader = primary.replicator.core.leader
+        leader = primary.replicator.state_machine.leader
         assert leader is not None
         primary.replicator.replace_member(leader.members.current[4], Member("follower:5", "gone"))
         assert leader.is_changing_members

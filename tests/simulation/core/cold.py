@@ -77,15 +77,15 @@ class Archiving:
 
     def _take(self, agreed: Bookmark, reply: m.FollowerReply) -> None:
         primary, leader = self._primary, self._primary.core.leader
-        if not isinstance(reply, m.Chunks) or leader is None:
+        if not isinstance(reply, m.ReadChunksReply) or leader is None:
             return
-        chunks = primary.around.cores.describe(reply.after, reply.chunks)
+        chunks = primary.around.cores.describe(reply.after_position, reply.chunks)
         committed = [
             (chunk, encoded)
             for chunk, encoded in zip(chunks, reply.chunks, strict=True)
             if leader.is_position_committed(chunk.position, agreed)
         ]
-        self._cold.put(reply.after, committed)
+        self._cold.put(reply.after_position, committed)
         primary.after(0.1 * self._cold.random.random(), partial(self._compact, self._cold.held))
 
     def _compact(self, held: Bookmark) -> None:

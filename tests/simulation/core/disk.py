@@ -22,7 +22,7 @@ from raylite.actors.core.log_effects import (
     StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogBase, LogIndex
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.quorum import Members
 
 
@@ -73,11 +73,11 @@ class Disk:
     def refuses(self, message: m.FollowerRequest, promised: int) -> bool:
         """Return whether there is no space for what this request may write, given the highest promised epoch."""
         match message:
-            case m.InspectLog() | m.ReadChunks():
+            case m.LogStatusRequest() | m.ReadChunksRequest():
                 return False
-            case m.Append() if message.chunks:
+            case m.AppendRequest() if message.chunks:
                 return self.full is not Full.NOTHING
-            case m.Append() if message.epoch <= promised:
+            case m.AppendRequest() if message.epoch <= promised:
                 return False
             case _:
                 return self.full is Full.ALL
@@ -124,7 +124,7 @@ class Recovered:
 
     def __init__(self, database: str, incarnation: str) -> None:
         self.incarnation = incarnation
-        self.base = self.committed = initial_bookmark(database)
+        self.base = self.committed = empty_log_bookmark(database)
         self.members: Members | None = None
         self.epochs: tuple[tuple[int, int], ...] = ()
         self.base_us = 0

@@ -19,7 +19,7 @@ from raylite.actors.core.chunk import (
     encode_members,
 )
 from raylite.actors.core.idempotency import encode_idempotency_records
-from raylite.actors.core.takeover import AdoptedLog
+from raylite.actors.core.takeover import LogChosenAtTakeover
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
 from raylite.policies.quorum import Members
@@ -62,7 +62,7 @@ def changes(encoded: bytes) -> Mapping[int, int]:
 class Writer:
     """The end of the log as one leader writes it."""
 
-    def __init__(self, adopted: AdoptedLog, clock_us: Callable[[], int], describe: Describe) -> None:
+    def __init__(self, adopted: LogChosenAtTakeover, clock_us: Callable[[], int], describe: Describe) -> None:
         self.epoch, self.tail = adopted.epoch, adopted.tail
         self._last_us = adopted.tail_time_us
         self._clock_us, self._describe = clock_us, describe

@@ -16,7 +16,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreCommitPosition, StoreLogBase, StoreLogDiscarded
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 
 Answer = Callable[[m.FollowerReply], None]
@@ -86,7 +86,7 @@ class FollowerProcess(Process):
 
     def receive(self, message: m.FollowerRequest, answer: Answer) -> None:
         """Handles one request."""
-        if isinstance(message, m.Join) and self.log is None:
+        if isinstance(message, m.CreateLogRequest) and self.log is None:
             self._join(answer)
         elif self.log is None:
             self.unknown(message, answer)
@@ -95,20 +95,20 @@ class FollowerProcess(Process):
 
     def unknown(self, message: m.FollowerRequest, answer: Answer) -> None:
         """An empty disk knows nothing."""
-        answer(m.NoSuchLog(self.follower.database, getattr(message, "number", 0)))
+        answer(m.NoSuchLog(self.follower.database, getattr(message, "message_number", 0)))
 
     def start_log(self, incarnation: str) -> core.FollowerLog:
         """Joins the database with an empty log."""
         database = self.follower.database
         self.disk.write(StoreFollowerJoined(incarnation), 0)
-        held = StoredLog(LogIndex(initial_bookmark(database), None))
+        held = StoredLog(LogIndex(empty_log_bookmark(database), None))
         self.log = self.follower.make_log(database, incarnation, held, started=self.now())
         return self.log
 
     def _join(self, answer: Answer) -> None:
         self.follower.joins += 1
         log = self.start_log(f"{self.name}.{self.follower.joins}")
-        self._when_stored(partial(answer, m.Joined(log.database, log.incarnation)))
+        self._when_stored(partial(answer, m.CreateLogReply(log.database_id, log.incarnation)))
 
     def _handle(self, log: core.FollowerLog, message: m.FollowerRequest, answer: Answer) -> None:
         if self.disk.refuses(message, log.promised_epoch):
@@ -116,11 +116,11 @@ class FollowerProcess(Process):
             if refusal is not None:
                 self._when_stored(partial(answer, refusal))
             return
-        epoch = message.epoch if isinstance(message, m.Append) else 0
+        epoch = message.epoch if isinstance(message, m.AppendRequest) else 0
         log.has_disk_space = not self.disk.low
         effects = log.receive(message, answer, self.now())
         self.carry_out(effects, epoch)
-        if isinstance(message, m.Promise) and not effects:
+        if isinstance(message, m.EpochPromiseRequest) and not effects:
             self._await_lease()
 
     def _await_lease(self) -> None:
@@ -156,7 +156,7 @@ class FollowerProcess(Process):
     def _watch(self, change: core.Effect) -> None:
         checkers = self.follower.checkers
         if isinstance(change, StoreCommitPosition):
-            checkers.follower_committed(change.committed, self.name)
+            checkers.follower_committed(change.commit_position, self.name)
         elif isinstance(change, StoreLogBase):
             checkers.follower_committed(change.base.position, self.name)
         elif isinstance(change, StoreLogDiscarded):
@@ -170,7 +170,7 @@ class FollowerProcess(Process):
                 break
             data.append(self.disk.encoded[chunk.position])
         effect.reply_to(
-            m.Chunks(
+            m.ReadChunksReply(
                 self.follower.database,
                 effect.after_position,
                 data,

@@ -24,8 +24,8 @@ def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryStateMachine]:
     """A primary core whose leader is of this kind."""
 
     class Led(primary.PrimaryStateMachine):
-        def _make_leader(self, adopted: takeover.AdoptedLog, now: float) -> leader.Leader:
-            return kind(self.database_id, adopted, now, self._flow_limits)
+        def _make_leader(self, adopted: takeover.LogChosenAtTakeover, now: float) -> leader.Leader:
+            return kind(self.database_id, adopted, now, self._flow_control_limits)
 
     return Led
 
@@ -36,21 +36,21 @@ def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryStateMachine]:
 class CountsSequences(leader.Leader):
     """Believes a sequence, whatever the digest."""
 
-    def _on_appended(
-        self, peer: PeerProgress, reply: messages.Appended, now: float
+    def _on_append_reply(
+        self, peer: PeerProgress, reply: messages.AppendReply, now: float
     ) -> Sequence[leader.Effect]:
-        window, sequence = self.chunk_window, reply.position.sequence
+        window, sequence = self.chunk_window, reply.match_position.sequence
         if (
-            window.chunk_ordinal_after_position(reply.position) is None
+            window.chunk_ordinal_after_position(reply.match_position) is None
             and sequence >= window.start_position.sequence
         ):
             positions = [
                 window.position_before_chunk(ordinal)
-                for ordinal in range(window.first_ordinal, window.end_ordinal + 1)
+                for ordinal in range(window.first_chunk_ordinal, window.end_chunk_ordinal + 1)
             ]
             reached = [position for position in positions if position.sequence <= sequence][-1]
-            reply = msgspec.structs.replace(reply, position=reached)
-        return super()._on_appended(peer, reply, now)
+            reply = msgspec.structs.replace(reply, match_position=reached)
+        return super()._on_append_reply(peer, reply, now)
 
 
 class CountsOldEntries(leader.Leader):
@@ -59,19 +59,19 @@ class CountsOldEntries(leader.Leader):
     def _make_peer_catch_up(self) -> PeerCatchUp:
         return SendsWhatWasAdopted(self.chunk_window, self.peers, self.commit_index, self._append_sender)
 
-    def _on_appended(
-        self, peer: PeerProgress, reply: messages.Appended, now: float
+    def _on_append_reply(
+        self, peer: PeerProgress, reply: messages.AppendReply, now: float
     ) -> Sequence[leader.Effect]:
-        effects = super()._on_appended(peer, reply, now)
+        effects = super()._on_append_reply(peer, reply, now)
         adopted, committed = self.chunk_window.start_position, self.commit_index.position
         held = (
             highest_value_reached_by_quorum(self.voters.members, self.voters.acked_chunk_ordinal) >= 0
-            and not self.chunk_window.first_ordinal
+            and not self.chunk_window.first_chunk_ordinal
         )
         if not held or committed.sequence >= adopted.sequence:
             return effects
         self.commit_index.position = adopted
-        return [leader.Committed(adopted), *effects]
+        return [leader.CommitPositionAdvanced(adopted), *effects]
 
 
 class SendsWhatWasAdopted(PeerCatchUp):
@@ -139,8 +139,8 @@ class TalkativeSender(AppendSender):
 
     def send_pending_chunks(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         behind = (
-            peer.can_send_chunks(self._flow_limits.max_inflight_bytes)
-            and peer.next_chunk_ordinal < self._chunk_window.end_ordinal
+            peer.can_send_chunks(self._flow_control_limits.max_inflight_bytes)
+            and peer.next_chunk_ordinal < self._chunk_window.end_chunk_ordinal
         )
         return [
             *([self.send_heartbeat(peer, now)] if behind else []),
@@ -152,13 +152,13 @@ class TalkativeSender(AppendSender):
 
 
 class WritesAdoptedTailIntoFile(primary.PrimaryStateMachine):
-    def become_leader(self, adopted: takeover.AdoptedLog, now: float) -> list[primary.Effect]:
+    def become_leader(self, adopted: takeover.LogChosenAtTakeover, now: float) -> list[primary.Effect]:
         return [*super().become_leader(adopted, now), primary.ReplayLogIntoDatabase(adopted.tail)]
 
 
 class SkipsGateForReads(primary.PrimaryStateMachine):
     def _make_query_gate(self, leader: leader.Leader, history: LogHistory) -> QueryGate:
-        return QueriesWithoutGateForReads(self.name, leader, history)
+        return QueriesWithoutGateForReads(self.database_name, leader, history)
 
 
 class QueriesWithoutGateForReads(QueryGate):
@@ -178,7 +178,7 @@ class SkipsGateForErrors(primaries.Primary):
 
 class ChecksNoLease(primary.PrimaryStateMachine):
     def _make_query_gate(self, leader: leader.Leader, history: LogHistory) -> QueryGate:
-        return QueriesWithoutLease(self.name, leader, history)
+        return QueriesWithoutLease(self.database_name, leader, history)
 
 
 class QueriesWithoutLease(QueryGate):
@@ -189,17 +189,17 @@ class QueriesWithoutLease(QueryGate):
 
 
 class KeepsToTheMembersItWasTold(primary.PrimaryStateMachine):
-    def _make_takeover(self, members: Members, jitter: float) -> takeover.Takeover:
-        return TakeoverByHint(self.database_id, members, self.directory_id, jitter=jitter)
+    def _make_takeover(self, members: Members, jitter: float) -> takeover.PrimaryTakeover:
+        return TakeoverByHint(self.database_id, members, self.primary_data_directory_id, jitter=jitter)
 
 
-class TakeoverByHint(takeover.Takeover):
+class TakeoverByHint(takeover.PrimaryTakeover):
     """Counts promises by the registry's copy of the members, not by the log's."""
 
     def on_reply(
         self, member: Member, reply: messages.FollowerReply, now: float
-    ) -> takeover.AdoptedLog | None:
-        if isinstance(reply, messages.Promised):
+    ) -> takeover.LogChosenAtTakeover | None:
+        if isinstance(reply, messages.EpochPromiseReply):
             reply = msgspec.structs.replace(reply, members=self.members)
         return super().on_reply(member, reply, now)
 

@@ -46,8 +46,10 @@ class AcknowledgesItsTail(follower.FollowerLog):
     def receive(self, message: messages.FollowerRequest, to: object, now: float) -> list[follower.Effect]:
         effects = super().receive(message, to, now)
         for index, effect in enumerate(effects):
-            if isinstance(effect, follower.SendReply) and isinstance(effect.message, messages.Appended):
-                wrong = msgspec.structs.replace(effect.message, position=self.log_index.last_entry_position)
+            if isinstance(effect, follower.SendReply) and isinstance(effect.message, messages.AppendReply):
+                wrong = msgspec.structs.replace(
+                    effect.message, match_position=self.log_index.last_entry_position
+                )
                 effects[index] = follower.SendReply(effect.reply_to, wrong)
         return effects
 
@@ -58,14 +60,16 @@ class TruncatesWhatFollows(store.StoredLog):
 
 
 class CommitsAsSent(store.StoredLog):
-    def _commit_position_capped_to_append(self, message: messages.Append) -> Bookmark:
-        return message.committed
+    def _commit_position_capped_to_append(self, message: messages.AppendRequest) -> Bookmark:
+        return message.commit_position
 
 
 class CommitsUpToItsTail(store.StoredLog):
-    def _commit_position_capped_to_append(self, message: messages.Append) -> Bookmark:
+    def _commit_position_capped_to_append(self, message: messages.AppendRequest) -> Bookmark:
         return min(
-            message.committed, self.log_index.last_entry_position, key=lambda position: position.sequence
+            message.commit_position,
+            self.log_index.last_entry_position,
+            key=lambda position: position.sequence,
         )
 
 
@@ -104,11 +108,13 @@ class ClaimsToRenew(follower.EpochPromiseAndLease):
 
 class AnswersFromAnEmptyDisk(followers.FollowerProcess):
     def unknown(self, message: messages.FollowerRequest, answer: followers.Answer) -> None:
-        if isinstance(message, messages.Promise | messages.Append):
+        if isinstance(message, messages.EpochPromiseRequest | messages.AppendRequest):
             log = self.start_log(message.incarnation)
             names = [f"follower-{one}" for one in range(5)]
             members = Members(tuple(Member(name, f"{name}.1") for name in names))
-            self.receive(messages.Bootstrap(log.database, log.incarnation, members), lambda _: None)
+            self.receive(
+                messages.BootstrapLogRequest(log.database_id, log.incarnation, members), lambda _: None
+            )
             self.receive(message, answer)
         else:
             super().unknown(message, answer)
@@ -146,7 +152,7 @@ class PublishesByNumber(replica.ReplicaLog):
     def _count_committed_chunks(self, committed: Bookmark) -> int:
         held = [
             count
-            for count, chunk in enumerate(self.unpublished_chunks, 1)
+            for count, chunk in enumerate(self.chunks_hidden_from_readers, 1)
             if chunk.is_last_in_entry and chunk.position.sequence <= committed.sequence
         ]
         return held[-1] if held else 0

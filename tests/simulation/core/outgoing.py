@@ -13,7 +13,7 @@ from tests.simulation.core.network import Connection, Link
 from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendRebase
+from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendResetLogBase
 from raylite.actors.core.leader import NotifyReplicaOfDivergence
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
@@ -32,7 +32,7 @@ Effect = (
     | SendPromiseRequest
     | ForwardChunksToLaggingPeer
     | FetchChunksFromFollower
-    | SendRebase
+    | SendResetLogBase
     | NotifyReplicaOfDivergence
 )
 READ_BYTES = 1500
@@ -82,7 +82,7 @@ class Outgoing:
                 self._append(effect, list(effect.chunks))
             case FetchChunksFromFollower():
                 self.read(effect.source_follower, effect.after_position, partial(self._fetched, effect))
-            case SendRebase():
+            case SendResetLogBase():
                 self._rebase(effect)
             case NotifyReplicaOfDivergence():
                 self._diverge(effect.peer_id)
@@ -109,13 +109,15 @@ class Outgoing:
     def release(self, member: Member) -> None:
         """Tells a follower that the lease is given up."""
         core = self._primary.core
-        self._post(member, m.ReleaseLease(core.database_id, member.incarnation, core.epoch), _ignore)
+        self._post(member, m.ReleaseLeaseRequest(core.database_id, member.incarnation, core.epoch), _ignore)
 
     def compact(self, member: Member, held: Bookmark) -> None:
         """Tells a follower what cold storage holds."""
-        self._post(member, m.Compact(self._primary.core.database_id, member.incarnation, held), _ignore)
+        self._post(
+            member, m.CompactLogRequest(self._primary.core.database_id, member.incarnation, held), _ignore
+        )
 
-    def _rebase(self, effect: SendRebase) -> None:
+    def _rebase(self, effect: SendResetLogBase) -> None:
         """Restart a follower's log after the entries that the other followers have compacted."""
         leader = self._primary.core.leader
         member = (
@@ -124,8 +126,12 @@ class Outgoing:
             else None
         )
         if leader is not None and member is not None:
-            message = m.Rebase(
-                leader.database, member.incarnation, effect.message_number, leader.epoch, effect.new_log_base
+            message = m.ResetLogBaseRequest(
+                leader.database_id,
+                member.incarnation,
+                effect.message_number,
+                leader.epoch,
+                effect.new_log_base,
             )
             self._post(member, message, partial(self._received, effect.peer_id))
 
@@ -133,14 +139,16 @@ class Outgoing:
         """Asks a follower for what follows `after`."""
         self._post(
             member,
-            m.ReadChunks(self._primary.core.database_id, member.incarnation, after, READ_BYTES),
+            m.ReadChunksRequest(self._primary.core.database_id, member.incarnation, after, READ_BYTES),
             answer,
         )
 
     def _fetched(self, effect: FetchChunksFromFollower, reply: m.FollowerReply) -> None:
         primary = self._primary
         chunks = (
-            primary.around.cores.describe(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
+            primary.around.cores.describe(reply.after_position, reply.chunks)
+            if isinstance(reply, m.ReadChunksReply)
+            else []
         )
         primary.carry_out(primary.core.on_fetch_reply(effect.peer_id, reply, chunks, primary.now()))
 
@@ -203,19 +211,19 @@ class Outgoing:
         if leader is None or effect.peer_id not in leader.peers:
             return
         member = leader.peers[effect.peer_id].follower_member
-        message = m.Append(
+        message = m.AppendRequest(
             self._primary.core.database_id,
             member.incarnation if member else "",
             effect.message_number,
             leader.epoch,
-            self._primary.core.directory_id,
+            self._primary.core.primary_data_directory_id,
             effect.previous_position,
             chunks,
             effect.end_position,
             effect.commit_position,
             1,
             () if member else self._epochs(effect.peer_id),
-            on_demand=self._primary.core.omits_periodic_heartbeats,
+            omits_periodic_heartbeats=self._primary.core.omits_periodic_heartbeats,
         )
         if member is not None:
             self._post(member, message, partial(self._received, effect.peer_id))
@@ -231,13 +239,13 @@ class Outgoing:
 
     # Replicas
 
-    def follow(self, replica: Replica, connection: Connection, message: m.Follow) -> None:
+    def follow(self, replica: Replica, connection: Connection, message: m.ReplicaSubscribeRequest) -> None:
         """A replica asks for the stream over this connection; one that is not open yet closes it."""
-        peer = message.replica
+        peer = message.replica_actor_name
         self._drop(peer)
         self._replicas[peer] = (replica, connection)
         try:
-            effects = self._primary.core.add_replica(peer, message.committed, self._primary.now())
+            effects = self._primary.core.add_replica(peer, message.commit_position, self._primary.now())
         except NotPrimary:
             del self._replicas[peer]
             connection.close(self._primary)
@@ -256,7 +264,7 @@ class Outgoing:
             self._informed.discard(peer)
             self._down(peer)
 
-    def _send(self, peer: str, message: m.Append | m.Diverged) -> None:
+    def _send(self, peer: str, message: m.AppendRequest | m.ReplicaLogDiverged) -> None:
         if peer in self._replicas:
             replica, connection = self._replicas[peer]
             answer = partial(_send_back, connection, replica, partial(self._received, peer))
@@ -264,7 +272,7 @@ class Outgoing:
 
     def _diverge(self, peer: str) -> None:
         """Tells a replica that what it holds is not in the log; one that missed it asks for the stream again."""
-        self._send(peer, m.Diverged(self._primary.core.database_id, self._primary.core.epoch))
+        self._send(peer, m.ReplicaLogDiverged(self._primary.core.database_id, self._primary.core.epoch))
         self._informed.discard(peer)
         self._drop(peer)
 

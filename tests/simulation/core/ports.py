@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 from raylite.actors.core.sending import ReplicationFlowLimits
-from raylite.actors.core.takeover import AdoptedLog
+from raylite.actors.core.takeover import LogChosenAtTakeover
 from raylite.policies.bookmark import Bookmark
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class Surroundings(Protocol):
         """Somebody has missed the primary for two leases."""
         ...
 
-    def adopted(self, primary: Primary, adopted: AdoptedLog) -> None:
+    def adopted(self, primary: Primary, adopted: LogChosenAtTakeover) -> None:
         """A quorum has promised."""
         ...
 

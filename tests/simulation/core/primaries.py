@@ -21,7 +21,7 @@ from tests.simulation.core.world import Action, Process
 
 from raylite.actors.core import leader as lead
 from raylite.actors.core import primary as core
-from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendRebase
+from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendResetLogBase
 from raylite.actors.core.gate import ResponseAwaitingCommit, SendQueryResponse
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_records
 from raylite.actors.core.leader import ProposeMembers
@@ -148,8 +148,8 @@ class Primary(Process):
         self.carry_out(self.core.on_query_finished(waiting, self.now()))
 
     def _respond(self, effect: SendQueryResponse) -> None:
-        token, answer = cast("tuple[int, Answer]", effect.token)
-        found = self.pending.pop(token, None)
+        request_token, answer = cast("tuple[int, Answer]", effect.request_token)
+        found = self.pending.pop(request_token, None)
         if found is None:
             return
         request, _ = found
@@ -215,7 +215,7 @@ class Primary(Process):
         """New chunks, in the log's order."""
         leader = self.core.leader
         if leader is not None:
-            self.outgoing.add(made, leader.chunk_window.end_ordinal)
+            self.outgoing.add(made, leader.chunk_window.end_chunk_ordinal)
         self.carry_out(self.core.replicate([one.chunk for one in made], self.now()))
 
     # Effects
@@ -236,13 +236,13 @@ class Primary(Process):
                     | SendPromiseRequest()
                     | ForwardChunksToLaggingPeer()
                     | FetchChunksFromFollower()
-                    | SendRebase()
+                    | SendResetLogBase()
                     | lead.NotifyReplicaOfDivergence()
                 ):
                     self.outgoing.carry_out(effect)
                 case SendQueryResponse():
                     self._respond(effect)
-                case lead.Committed():
+                case lead.CommitPositionAdvanced():
                     self._committed(effect.position)
                 case ProposeMembers():
                     self._do(partial(self._propose, effect.members))
@@ -250,7 +250,7 @@ class Primary(Process):
                     self._begin(effect)
                 case core.ReplayLogIntoDatabase():
                     Replaying(self, effect.position).start()
-                case lead.Fenced():
+                case lead.FencedByHigherEpoch():
                     self.after(0.05 * self.world.random.random(), self.leave)
 
     def _begin(self, effect: core.BeginEpoch) -> None:

@@ -73,17 +73,17 @@ class Replaying:
             return
         self._round += 1
         match reply:
-            case m.Chunks() if reply.chunks and reply.after == self._reached:
+            case m.ReadChunksReply() if reply.chunks and reply.after_position == self._reached:
                 self._write(reply)
-            case m.PositionNotFound() if reply.base.sequence > self._reached.sequence:
+            case m.PositionNotFound() if reply.log_base_position.sequence > self._reached.sequence:
                 self._from_cold_storage()
-            case m.Chunks() | m.PositionNotFound():
+            case m.ReadChunksReply() | m.PositionNotFound():
                 self._start_empty()
             case _:
                 pass
         self._go_on()
 
-    def _write(self, reply: m.Chunks) -> None:
+    def _write(self, reply: m.ReadChunksReply) -> None:
         for chunk, data in zip(
             self._primary.around.cores.describe(self._reached, reply.chunks), reply.chunks, strict=True
         ):

@@ -116,7 +116,7 @@ class Replica(Process):
     def _up(self, connection: Connection) -> None:
         primary = connection.acceptor
         assert isinstance(primary, Primary), "a replica dials primaries"
-        message = m.Follow(
+        message = m.ReplicaSubscribeRequest(
             self.around.database, self.name, "", self.log.reader_visible_position, self.log.epoch
         )
         connection.send(self, partial(primary.outgoing.follow, self, connection, message), reliable=True)
@@ -127,11 +127,15 @@ class Replica(Process):
         for request in forwarded.values():
             request.reply(NoReply("the primary", "its connection ended"))
 
-    def stream(self, message: m.Append | m.Diverged, answer: Callable[[m.FollowerReply], None]) -> None:
+    def stream(
+        self, message: m.AppendRequest | m.ReplicaLogDiverged, answer: Callable[[m.FollowerReply], None]
+    ) -> None:
         """One message of a leader."""
         self._heard_at = self.now()
         effects = (
-            self.log.receive(message) if isinstance(message, m.Append) else self.log.on_log_diverged(message)
+            self.log.receive(message)
+            if isinstance(message, m.AppendRequest)
+            else self.log.on_log_diverged(message)
         )
         for effect in effects:
             match effect:
@@ -162,12 +166,12 @@ class Replica(Process):
             self._jobs.popleft()()
         self._busy = self._held_up
 
-    def _apply(self, effect: core.WriteChunks | core.TruncateChunks | core.PublishToReaders) -> None:
+    def _apply(self, effect: core.AppendChunksToWal | core.TruncateWalChunks | core.PublishToReaders) -> None:
         match effect:
-            case core.WriteChunks():
+            case core.AppendChunksToWal():
                 for chunk, encoded in zip(effect.chunks, effect.encoded, strict=True):
                     self.file.append(chunk, encoded)
-            case core.TruncateChunks():
+            case core.TruncateWalChunks():
                 self.file.cut(effect.position)
             case core.PublishToReaders():
                 self._publish(effect.position)

@@ -18,10 +18,10 @@ from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.sending import ReplicationFlowLimits
-from raylite.actors.core.takeover import AdoptedLog
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.actors.core.takeover import LogChosenAtTakeover
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.limits import FOLLOWERS, LEASE_SECONDS
+from raylite.policies.limits import FOLLOWERS, MIN_LEADER_LEASE_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
 
 DATABASE = "simulated"
@@ -43,7 +43,7 @@ class System:
     def __init__(self, seed: int, cores: Cores) -> None:
         self.world = World(seed)
         self.cores, self.database = cores, DATABASE
-        self.cold = Cold(initial_bookmark(DATABASE), seed)
+        self.cold = Cold(empty_log_bookmark(DATABASE), seed)
         random = self.world.random
         self.network = Network(self.world)
         self.bounds = random.choice(
@@ -61,15 +61,15 @@ class System:
         self._crowded_until = 0.0
         self._watchers: list[tuple[Moment, Callable[[Primary], None]]] = []
         self.sessions: list[Session] = []
-        self._replacing_at = -3 * LEASE_SECONDS
+        self._replacing_at = -3 * MIN_LEADER_LEASE_SECONDS
         self._primaries = self._fresh = 0
         self._start_followers()
         self._keys = cores.keys(max_keys=random.choice((3, 10, 1000)))
-        self.directory = Directory("directory-0", initial_bookmark(DATABASE), self._keys)
+        self.directory = Directory("directory-0", empty_log_bookmark(DATABASE), self._keys)
         self.all_primaries: list[Primary] = []
         self.newest = self._make_primary()
         self.replicas = [
-            Replica(self, ReplicaDirectory(f"replica-{one}", initial_bookmark(DATABASE)))
+            Replica(self, ReplicaDirectory(f"replica-{one}", empty_log_bookmark(DATABASE)))
             for one in range(random.choice((1, 2)))
         ]
         self.sessions = [
@@ -82,7 +82,7 @@ class System:
     def _start_followers(self) -> None:
         names = [f"follower-{one}" for one in range(FOLLOWERS + SPARE_FOLLOWERS)]
         members = Members(tuple(Member(name, f"{name}.1") for name in names[:FOLLOWERS]))
-        self.checkers = Checkers(initial_bookmark(DATABASE), members)
+        self.checkers = Checkers(empty_log_bookmark(DATABASE), members)
         self.followers = [
             Follower(
                 self.world, name, DATABASE, self.checkers, self.cores.follower, self.cores.follower_process
@@ -91,8 +91,8 @@ class System:
         ]
         self.members = members
         for follower in self.followers[:FOLLOWERS]:
-            follower.process.receive(m.Join(DATABASE), _ignore)
-            follower.process.receive(m.Bootstrap(DATABASE, f"{follower.name}.1", members), _ignore)
+            follower.process.receive(m.CreateLogRequest(DATABASE), _ignore)
+            follower.process.receive(m.BootstrapLogRequest(DATABASE, f"{follower.name}.1", members), _ignore)
             follower.disk.sync(len(follower.disk.records))
 
     # What actors ask
@@ -140,7 +140,7 @@ class System:
             self.crowd()
             self.world.after(self.world.random.uniform(0.2, 0.9), self._crowd_now_and_then)
 
-    def adopted(self, primary: Primary, adopted: AdoptedLog) -> None:
+    def adopted(self, primary: Primary, adopted: LogChosenAtTakeover) -> None:
         """A quorum has promised."""
         self._tell(Moment.ADOPTED, primary)
 
@@ -215,7 +215,7 @@ class System:
         self._primaries += 1
         if not self.directory.is_free:
             self._fresh += 1
-            self.directory = Directory(f"directory-{self._fresh}", initial_bookmark(DATABASE), self._keys)
+            self.directory = Directory(f"directory-{self._fresh}", empty_log_bookmark(DATABASE), self._keys)
         primary = self.cores.primary_process(self, f"primary-{self._primaries}", self.directory, self.members)
         self.all_primaries = [one for one in self.all_primaries if one.alive]
         self.all_primaries.append(primary)
@@ -229,7 +229,7 @@ class System:
 
     def report_primary_missing(self) -> None:
         """Replaces a primary that somebody misses, unless a quorum still gives it a lease."""
-        if self.world.now - self._replacing_at < 3 * LEASE_SECONDS or self._is_leased():
+        if self.world.now - self._replacing_at < 3 * MIN_LEADER_LEASE_SECONDS or self._is_leased():
             return
         self._replacing_at = self.world.now
         if self.newest.alive and self.world.chance(0.7):
@@ -274,14 +274,16 @@ class System:
     def replace(self, primary: Primary, leaving: Member, joining: Follower) -> None:
         """Asks a follower to join, and the primary to put it in another's place."""
         if joining.process.alive and not joining.process.paused:
-            joining.process.receive(m.Join(DATABASE), partial(self._joined, primary, leaving, joining.name))
+            joining.process.receive(
+                m.CreateLogRequest(DATABASE), partial(self._joined, primary, leaving, joining.name)
+            )
 
     def _knows(self, member: Member) -> bool:
         log = self.follower(member.follower).log
         return log is not None and log.incarnation == member.incarnation
 
     def _joined(self, primary: Primary, leaving: Member, name: str, reply: m.FollowerReply) -> None:
-        if not isinstance(reply, m.Joined):
+        if not isinstance(reply, m.CreateLogReply):
             return
         newcomer = Member(name, reply.incarnation)
         current = primary.core.members.current

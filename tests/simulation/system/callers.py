@@ -53,7 +53,7 @@ def increment(tx, number, ending="return"):
     if ending == "slow":
         machine.current_machine.sleep(1.5 * limits.FUNCTION_GROUP_COMMIT_WAIT_SECONDS)
     if ending == "hang":
-        machine.current_machine.new_event().wait()
+        machine.current_machine.new_threading_event().wait()
     return n
 
 

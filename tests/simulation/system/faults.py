@@ -13,7 +13,7 @@ from tests.simulation.system.system import System
 
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
-from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, follower_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, follower_actor_name
 
 HARMLESS = (
     "follower killed", "follower stopped", "replica killed", "registry killed", "routing killed", "bucket away",
@@ -168,7 +168,7 @@ class Faults:
         """Whether it is a primary whose followers change."""
         service = self._system.service(actor) if actor.startswith("primary:") else None
         replicator = service.replicator if service else None
-        return bool(replicator and replicator.core.members.incoming)
+        return bool(replicator and replicator.state_machine.members.incoming)
 
     def _lacks_members(self, actor: str) -> bool:
         """Whether it is a follower that does not know yet who the others are."""
@@ -257,7 +257,7 @@ class Faults:
         if not self._loses(node):
             return False
         self._note(f"journal of {node} damaged")
-        self._system.kill(follower_name(int(node.rpartition("-")[2])))
+        self._system.kill(follower_actor_name(int(node.rpartition("-")[2])))
         disk.damage(self._chance)
         return True
 

@@ -6,7 +6,7 @@ import pickle
 import signal
 from collections import Counter
 
-from raylite.actors.features.calls.protocol import TO_PROCESS_CODEC, Ready
+from raylite.actors.features.calls.protocol import TO_PROCESS_CODEC, ProcessReadyMessage
 from raylite.actors.platform import machine
 from raylite.actors.platform.child import PIPE_POLL_SECONDS, MessageChannel
 from raylite.router.function_process.runner import FunctionRunner
@@ -68,7 +68,7 @@ class SimulatedChild:
         machine.current_machine.sleep(START_SECONDS * machine.current_machine.random())
         channel = MessageChannel(_Inside(self), TO_PROCESS_CODEC)
         runner = FunctionRunner(channel, config)
-        channel.send(Ready())
+        channel.send(ProcessReadyMessage())
 
         def run(invoke):
             runs[pickle.loads(invoke.pickled_arguments)] += 1
@@ -77,7 +77,7 @@ class SimulatedChild:
             self.is_idle = True
             return finished
 
-        runner.serve(run)
+        runner.serve_calls_from_primary(run)
 
 
 class _Inside:

@@ -11,7 +11,7 @@ from tests.simulation.system.system import Driver, System
 
 from raylite.actors.follower.follower import Follower
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.statements import AsyncPast
 
@@ -61,14 +61,14 @@ async def until(condition: Any, seconds: float = 60.0) -> None:
 
 def core_of(system: System, name: str = "shop") -> Any:
     """Return the core of a database's primary, or None if there is none yet."""
-    service = system.service(primary_name(name))
+    service = system.service(primary_actor_name(name))
     replicator = service.replicator if service else None
-    return replicator.core if replicator else None
+    return replicator.state_machine if replicator else None
 
 
 def elsewhere(system: System, name: str = "shop") -> list[Member]:
     """Return the members of a database that are not on its primary's node."""
-    node = system.actors[primary_name(name)].node
+    node = system.actors[primary_actor_name(name)].node
     members: Members = core_of(system, name).members
     return [one for one in members.current if system.actors[one.follower].node is not node]
 

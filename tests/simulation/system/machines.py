@@ -57,7 +57,7 @@ class Simulated(Machine):
         thread.start()
         return thread
 
-    def new_event(self) -> threading.Event:
+    def new_threading_event(self) -> threading.Event:
         return Event(self._loop)
 
     def new_acquired_lock(self) -> Any:
@@ -66,7 +66,7 @@ class Simulated(Machine):
     def new_condition(self) -> threading.Condition:
         return Condition(self._loop)
 
-    def new_queue(self) -> queue.SimpleQueue[Any]:
+    def new_thread_safe_queue(self) -> queue.SimpleQueue[Any]:
         return Queue(self._loop, self._slowness)
 
     def lock_file(self, descriptor: int) -> None:

@@ -31,7 +31,7 @@ from tests.simulation.system.workload import (
 from raylite.actors.core import messages as m
 from raylite.policies import limits
 from raylite.policies.errors import Error
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 
 WRITES = 75
 """Or reads instead, now and then; a batch has two."""
@@ -222,11 +222,11 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
         await (await driver.connect(name)).prepare("SELECT 1").run()  # it may rest
     except Error as error:
         return str(error)
-    service = system.service(primary_name(name))
+    service = system.service(primary_actor_name(name))
     replicator = service.replicator if service is not None else None
-    if replicator is None or replicator.core.leader is None:
+    if replicator is None or replicator.state_machine.leader is None:
         return f"{name} is not open"
-    core = replicator.core
+    core = replicator.state_machine
     if core.leader.conflicting_follower_commits:
         raise Violation(
             f"{name} reports data loss, but no disk was restored: {core.leader.conflicting_follower_commits}"
@@ -235,12 +235,12 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
         return f"{name} has two sets of members"
     for member in core.members.current:
         try:
-            held = await system.told(driver.peers, member.follower, m.InspectLog(core.database_id))
+            held = await system.told(driver.peers, member.follower, m.LogStatusRequest(core.database_id))
         except Error as error:
             return str(error)
-        if not isinstance(held, m.LogStatus) or held.incarnation != member.incarnation:
+        if not isinstance(held, m.LogStatusReply) or held.incarnation != member.incarnation:
             return f"{member.follower} does not hold {name}: {held}"
-        if held.tail.sequence < core.leader.commit_position.sequence:
+        if held.last_entry_position.sequence < core.leader.commit_position.sequence:
             return f"{member.follower} is behind in {name}"
     return ""
 

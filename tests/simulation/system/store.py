@@ -16,7 +16,7 @@ ADDRESS = "simulated://bucket"
 class Bucket:
     """An object store. seconds: how long a call takes at most; error: what every call raises now, None for nothing."""
 
-    address = ADDRESS
+    path_or_url = ADDRESS
 
     def __init__(self, loop: Loop, clock: Callable[[], float]) -> None:
         self.seconds = 0.02
@@ -29,7 +29,7 @@ class Bucket:
         self.objects.setdefault(name, (bytes(data), self._clock()))
         self._wait()
 
-    def sync(self, name: str) -> None:
+    def ensure_object_durable(self, name: str) -> None:
         self._wait()
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:

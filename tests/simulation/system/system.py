@@ -33,7 +33,11 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
-from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
+from raylite.actors.startup.configs import (
+    registry_primary_config,
+    relative_follower_directory,
+    replica_config,
+)
 from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
@@ -49,9 +53,9 @@ from raylite.policies.system import (
     FollowerLocation,
     PrimaryConfig,
     Settings,
-    follower_name,
-    primary_name,
-    replica_name,
+    follower_actor_name,
+    primary_actor_name,
+    replica_actor_name,
 )
 from raylite.policies.system import Node as Named
 from raylite.router.client.admin import open_database_handle
@@ -153,14 +157,16 @@ class System:
             self.start_follower(node)
         peers = self.driver("founder", "enam").peers
         joined: list[Member] = []
-        for name in map(follower_name, range(limits.FOLLOWERS)):
-            while not isinstance(answer := await self.told(peers, name, m.Join(REGISTRY_ID)), m.Joined):
+        for name in map(follower_actor_name, range(limits.FOLLOWERS)):
+            while not isinstance(
+                answer := await self.told(peers, name, m.CreateLogRequest(REGISTRY_ID)), m.CreateLogReply
+            ):
                 await asyncio.sleep(0.05)  # its journal is not open yet
             joined.append(Member(name, answer.incarnation))
         self.members = Members(tuple(joined))
         for member in joined:
             await self.told(
-                peers, member.follower, m.Bootstrap(REGISTRY_ID, member.incarnation, self.members)
+                peers, member.follower, m.BootstrapLogRequest(REGISTRY_ID, member.incarnation, self.members)
             )
         self.start_routing()
         self.start_registry()
@@ -181,11 +187,11 @@ class System:
 
     def start_follower(self, node: str, extra: str = "") -> None:
         """Start a node's follower, or an extra one with this name. An extra one has a disk of its own."""
-        name, disk = extra or follower_name(int(node.rpartition("-")[2])), extra or node
+        name, disk = extra or follower_actor_name(int(node.rpartition("-")[2])), extra or node
         self.disks.setdefault(disk, SyncedDisk(self.loop, self.seed * NODES + len(self.disks)))
 
         def make(there: Node, surroundings: SimulatedSurroundings) -> Follower:
-            directory = follower_directory(name)
+            directory = relative_follower_directory(name)
             return Follower(
                 name, there.region, directory, self.settings_on(there), surroundings, self.disks[disk]
             )
@@ -196,7 +202,7 @@ class System:
         sites = tuple(self.sites)
 
         def make(node: Node, surroundings: SimulatedSurroundings) -> Registry:
-            config = registry_config(REGISTRY_ID, self.members, node.region)
+            config = registry_primary_config(REGISTRY_ID, self.members, node.region)
             cluster = SimulatedCluster(self)
             return Registry(config, self.settings_on(node), surroundings, cluster, sites)
 
@@ -228,7 +234,7 @@ class System:
             service.name: (actor, service)
             for name, actor in self.actors.items()
             if name.startswith(HOST_ACTOR_NAME_PREFIX) and actor.up.is_set()
-            for service in actor.service.guests.running_guests()
+            for service in actor.service.guest_supervisor.running_guests()
         }
 
     def find(self, name: str) -> tuple[Actor, Any] | None:
@@ -245,7 +251,7 @@ class System:
         actor, service = self.guests[name]
         context = contextvars.copy_context()
         context.run(running.set, actor.process)
-        context.run(service.environment.crash, Unreachable(name, "a simulated fault"))
+        context.run(service.environment.crash_and_restart_actor, Unreachable(name, "a simulated fault"))
 
     def guest_crashed(self, name: str, error: BaseException) -> None:
         """Record a guest's failure. This stands in for the log."""
@@ -335,7 +341,7 @@ class System:
 
     def lose_disk(self, name: str) -> None:
         """A follower's machine comes back with an empty disk."""
-        self.kill(follower_name(int(name.rpartition("-")[2])))
+        self.kill(follower_actor_name(int(name.rpartition("-")[2])))
         self.disks[name] = SyncedDisk(self.loop, self.seed + 7919 * len(self.noted))
 
     def crashed(self, process: Process, error: BaseException) -> None:
@@ -409,11 +415,11 @@ async def _answered(service: Any, method: str, arguments: Sequence[object]) -> A
 
 
 class SimulatedSurroundings:
-    """Implements `Surroundings` and `RoutingEnvironment` for one simulated process."""
+    """Implements `Surroundings` and `RoutingActorEnvironment` for one simulated process."""
 
     def __init__(self, system: System, process: Process) -> None:
         self._system, self._process = system, process
-        self.peers = PeerActorClient(partial(system.call, process))
+        self.actor_client = PeerActorClient(partial(system.call, process))
 
     def node_address(self) -> str:
         return self._process.node
@@ -427,13 +433,13 @@ class SimulatedSurroundings:
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Nobody looks."""
 
-    def request_exit(self) -> None:
+    def request_actor_exit(self) -> None:
         self._system.left(self._process)
 
-    def exit(self) -> None:
+    def exit_actor_now(self) -> None:
         self._system.left(self._process)
 
-    def crash(self, error: BaseException) -> None:
+    def crash_and_restart_actor(self, error: BaseException) -> None:
         self._system.crashed(self._process, error)
 
     async def replace_registry(self, node: str) -> None:
@@ -484,7 +490,7 @@ class SimulatedCluster:
         system = self._system
         await asyncio.sleep(system.network.latency())
         system.begin(
-            primary_name(config.database),
+            primary_actor_name(config.database),
             lambda node, surroundings: Primary(config, system.settings_on(node), surroundings),
             system.somewhere(config.region, avoid, node),
         )
@@ -496,7 +502,7 @@ class SimulatedCluster:
         await asyncio.sleep(system.network.latency())
         config = replica_config(entry, region)
         system.begin(
-            replica_name(entry.name, region),
+            replica_actor_name(entry.name, region),
             lambda node, surroundings: Replica(config, system.settings_on(node), surroundings),
             system.somewhere(region, avoid),
         )
@@ -507,7 +513,7 @@ class SimulatedCluster:
             self._system.stopped[actor] = self._system.actors[actor]
         self._system.end(actor)
 
-    async def dedicated_actor_names(self) -> Sequence[str]:
+    async def own_process_database_actor_names(self) -> Sequence[str]:
         await asyncio.sleep(self._system.network.latency())
         return [name for name in self._system.actors if name.startswith(("primary:", "replica:"))]
 
@@ -526,13 +532,13 @@ class SimulatedCluster:
     async def routing_table_version(self) -> int:
         return await self.actor_proxy(
             Routing, ROUTING_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-        ).published()
+        ).routing_table_version()
 
     async def replace_routing_actor(self) -> None:
         await self.kill_actor(ROUTING_ACTOR_NAME)
         self._system.start_routing()
 
-    async def nodes(self) -> list[Named]:
+    async def live_nodes(self) -> list[Named]:
         await asyncio.sleep(self._system.network.latency())
         alive = (node for node in self._system.nodes.values() if node.up)
         return [Named(node.name, node.region, draining=node.name in self._system.drains) for node in alive]
@@ -570,7 +576,7 @@ class SimulatedCluster:
         system = self._system
         while spare and system.drains and len(staying := system.staying_sites) < limits.FOLLOWERS:
             used = Counter(site.node for site in staying)
-            system.start_follower(min(used, key=used.__getitem__), follower_name(len(system.sites)))
+            system.start_follower(min(used, key=used.__getitem__), follower_actor_name(len(system.sites)))
         return DiskScanResult(tuple(system.sites))
 
     async def store_registry_members(self, members: Members) -> None:

@@ -33,8 +33,8 @@ from raylite.policies.errors import (
 )
 from raylite.policies.features.calls import PYTHON_VERSION, Call, placeholder_sql_for_function_call
 from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement, error_from_failure
-from raylite.policies.system import primary_name
-from raylite.router.features.calls.pickling import pickle_request
+from raylite.policies.system import primary_actor_name
+from raylite.router.features.calls.pickling import pickle_function_or_arguments
 
 SHARED = Config(placement="shared", hosts_per_node=1)
 
@@ -58,7 +58,7 @@ async def counter(database):
 
 
 def raw_call(database, function, *arguments, **fields):
-    code = pickle_request(function, with_own_code=True)
+    code = pickle_function_or_arguments(function, with_own_code=True)
     call = Call(
         database.asker.database_id, Mode.RUN, (Statement(placeholder_sql_for_function_call("f")),), "", 5.0, True,
         pickled_function=code, function_digest=code,
@@ -69,7 +69,7 @@ def raw_call(database, function, *arguments, **fields):
 
 async def send(system, call):
     """Hand one attempt to the primary, as the client's retries do."""
-    answer = await system.told(system.driver("sender", "enam").peers, primary_name("shop"), call)
+    answer = await system.told(system.driver("sender", "enam").peers, primary_actor_name("shop"), call)
     if isinstance(answer, Failure):
         raise error_from_failure(answer)
     return answer
@@ -194,9 +194,9 @@ def test_interrupted_calls_return_one_to_n(dies):
             call = asyncio.ensure_future(database.call(increment, number))
             await asyncio.sleep(0.0002 * number)
             if dies:
-                system.kill(primary_name("shop"))
+                system.kill(primary_actor_name("shop"))
             else:
-                system.network.reset(system.actors[primary_name("shop")].process)
+                system.network.reset(system.actors[primary_actor_name("shop")].process)
             assert await call == number
         assert await counter(database) == 12
 
@@ -216,7 +216,7 @@ def test_retry_gets_the_stored_outcome_without_running_the_function():
         small_call = raw_call(database, large, 10, key=b"a" * 16)
         large_call = raw_call(database, large, limits.OUTCOME_BYTES, key=b"b" * 16)
         first = [await send(system, one) for one in (small_call, large_call)]
-        system.kill(primary_name("shop"))
+        system.kill(primary_actor_name("shop"))
         assert await counter(database) == 2
         again = await send(system, msgspec.structs.replace(small_call, repeated=True))
         assert again.results[0].rows == first[0].results[0].rows
@@ -316,9 +316,9 @@ def test_running_call_is_listed_and_can_be_cancelled():
         database = await warm(driver)
         call = asyncio.ensure_future(database.call(increment, 1, "hang"))
         await asyncio.sleep(1)
-        (running,) = await driver.peers.call(primary_name("shop"), "queries")
+        (running,) = await driver.peers.call(primary_actor_name("shop"), "list_running_queries")
         assert running.sql == "CALL increment"
-        await driver.peers.call(primary_name("shop"), "cancel", running.query_id)
+        await driver.peers.call(primary_actor_name("shop"), "cancel_query", running.query_id)
         with pytest.raises(Cancelled):
             await call
         assert await database.call(increment, 2) == 1
@@ -352,7 +352,7 @@ def test_guests_take_turns_with_the_processes_of_their_host():
     async def use(system, driver):
         limits.CALL_PROCESSES = 1
         databases = [await create_counter(driver, name) for name in ("a", "b", "c")]
-        assert len({system.find(primary_name(one.name))[0] for one in databases}) == 1
+        assert len({system.find(primary_actor_name(one.name))[0] for one in databases}) == 1
         async with databases[0].transaction() as tx:  # its waiting call must not keep the process
             blocked = asyncio.ensure_future(databases[0].call(increment, 0))
             await asyncio.sleep(0.001)
@@ -370,7 +370,7 @@ def test_stopping_guest_ends_its_function():
         await prepared(driver, "neighbour")
         call = asyncio.ensure_future(database.call(increment, 1, "hang", timeout=8))
         await asyncio.sleep(1)
-        system.crash_guest(primary_name("shop"))
+        system.crash_guest(primary_actor_name("shop"))
         await until(lambda: not started[0].is_alive(), 1.0)
         with pytest.raises(LimitExceeded):
             await call
@@ -384,8 +384,8 @@ def test_random_calls_survive_killed_primaries():
         callers = Callers(system, "shop", share=1.0)
         running = asyncio.ensure_future(callers.run())
         while not (await asyncio.wait([running], timeout=3.0))[0]:
-            if system.find(primary_name("shop")):
-                system.kill(primary_name("shop"))
+            if system.find(primary_actor_name("shop")):
+                system.kill(primary_actor_name("shop"))
         await running
         await callers.check()
         assert len(callers.returned) > 10

@@ -20,7 +20,7 @@ from raylite.policies import limits
 from raylite.policies.errors import (
     NotAllowed,
 )
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 
 
 def test_queries_continue_during_verification() -> None:
@@ -72,11 +72,11 @@ def test_uploads_resume_from_a_snapshot_after_a_gap() -> None:
         await asyncio.sleep(limits.LOG_COMPACTION_DELAY_SECONDS + 5)
         segments = [one for one in system.bucket.objects if f"{core_of(system).database_id}/log/" in one]
         del system.bucket.objects[sorted(segments)[-2]]
-        system.kill(primary_name("shop"))
+        system.kill(primary_actor_name("shop"))
         await insert(database, 3)
         verified = await database.verify()
         assert verified.bookmark
-        system.power_off(system.actors[primary_name("shop")].node.name)
+        system.power_off(system.actors[primary_actor_name("shop")].node.name)
         assert await rows(database) == [0, 1, 2, 3]
 
     used(use)
@@ -89,10 +89,10 @@ def test_wrong_primary_clock_does_not_change_timestamps() -> None:
         database = await prepared(driver, "shop")
         states: list[tuple[float, list[int]]] = []
         for number, hours in enumerate((0, 1, 0, -1, 0, 1, 0)):
-            node = system.actors[primary_name("shop")].node
+            node = system.actors[primary_actor_name("shop")].node
             node.wall_us = hours * 3_600_000_000
             if number > 3:  # the next primary begins with a wrong clock
-                system.kill(primary_name("shop"))
+                system.kill(primary_actor_name("shop"))
             await insert(database, number)
             await asyncio.sleep(10)
             node.wall_us = 0
@@ -125,7 +125,7 @@ def test_timestamps_recover_when_a_shared_clock_is_corrected(hours: int) -> None
             states = [(system.machine.wall_us() / 1e6, [0])]
             await asyncio.sleep(30)
             set_clocks(hours)
-            system.kill(primary_name("shop"))
+            system.kill(primary_actor_name("shop"))
             await insert(database, 1)
             set_clocks(0)
             await asyncio.sleep(30)

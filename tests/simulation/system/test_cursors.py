@@ -11,7 +11,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.policies import limits
 from raylite.policies.errors import CursorLost
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 from raylite.router.client.database import AsyncDatabase
 
 ALL = "SELECT n FROM t ORDER BY n"
@@ -30,7 +30,7 @@ async def filled(driver: Driver) -> AsyncDatabase:
 def test_cursor_waits_for_a_quorum_of_the_writes_that_it_has_read() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await filled(driver)
-        cursors = system.service(primary_name("shop"))._cursors
+        cursors = system.service(primary_actor_name("shop"))._cursor_manager
         for disk in system.disks.values():
             disk.sync_seconds = 0.5
         commit_index = core_of(system).leader.commit_index
@@ -50,7 +50,7 @@ def test_cursor_waits_for_a_quorum_of_the_writes_that_it_has_read() -> None:
 def test_cursor_survives_broken_connections_and_reports_a_failover() -> None:
     async def use(system: System, driver: Driver) -> None:
         database, found = await filled(driver), list[object]()
-        cursors = system.service(primary_name("shop"))._cursors
+        cursors = system.service(primary_actor_name("shop"))._cursor_manager
         async for batch in await database.prepare(ALL).stream():
             found += batch
             await asyncio.sleep(system.network.latency())
@@ -60,7 +60,7 @@ def test_cursor_survives_broken_connections_and_reports_a_failover() -> None:
 
         stream = await database.prepare(ALL).stream()
         assert await anext(stream) == EXPECTED[:2]
-        system.kill(primary_name("shop"))
+        system.kill(primary_actor_name("shop"))
         with pytest.raises(CursorLost):
             [batch async for batch in stream]
         assert [row async for row in (await database.prepare(ALL).stream()).rows()] == EXPECTED

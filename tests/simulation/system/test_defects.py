@@ -33,10 +33,10 @@ from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreInitialMembers
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import PrimaryPhase, PrimaryStateMachine
-from raylite.actors.core.takeover import Takeover
+from raylite.actors.core.takeover import PrimaryTakeover
 from raylite.actors.features.calls.group import FunctionCallGroup
 from raylite.actors.features.calls.recording import QueryRecording
-from raylite.actors.features.feed.recorder import ChangeRecorder
+from raylite.actors.features.feed.recorder import ChangeFeedRecorder
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.dispatcher import QueryDispatcher
@@ -79,17 +79,17 @@ def _founded_anew(patch: Patch) -> None:
         self.log_index = LogIndex(self.log_index.base_position, members)
         return [StoreInitialMembers(members)]
 
-    adopt = Takeover._try_adopt_log  # pyright: ignore[reportPrivateUsage]
+    adopt = PrimaryTakeover._try_adopt_log  # pyright: ignore[reportPrivateUsage]
 
-    def adopted(self: Takeover, now: float) -> Any:
-        for member, one in self.promises.items():
-            known = min(one.committed, one.tail, key=lambda place: place.sequence)
-            self.promises[member] = msgspec.structs.replace(one, committed=known)
+    def adopted(self: PrimaryTakeover, now: float) -> Any:
+        for member, one in self.epoch_promises_by_member.items():
+            known = min(one.commit_position, one.tail, key=lambda place: place.sequence)
+            self.epoch_promises_by_member[member] = msgspec.structs.replace(one, commit_position=known)
         return adopt(self, now)
 
     patch.setattr(StoredLog, "bootstrap", found)
     patch.setattr(MembershipChange, "propose_current_members", _nothing)
-    patch.setattr(Takeover, "_try_adopt_log", adopted)
+    patch.setattr(PrimaryTakeover, "_try_adopt_log", adopted)
 
 
 def _forgets_proposals(patch: Patch) -> None:
@@ -117,7 +117,7 @@ def _refuses_own_work(patch: Patch) -> None:
     propose = Primary._append_membership_change_entry  # pyright: ignore[reportPrivateUsage]
 
     async def refused(self: Primary, writer: Writer, file: PrimaryDatabaseFile, members: Members) -> None:
-        if len(writer._queue) >= limits.WAITING_QUERIES - 16:  # pyright: ignore[reportPrivateUsage]
+        if len(writer._write_job_queue) >= limits.WAITING_QUERIES - 16:  # pyright: ignore[reportPrivateUsage]
             raise Overloaded("primary", limits.WAITING_QUERIES)
         await propose(self, writer, file, members)
 
@@ -156,7 +156,7 @@ def _holds_snapshots_for_long(patch: Patch) -> None:
     verify = ArchiveManager.compare_snapshot_with_archive
 
     async def flushed_first(self: ArchiveManager, snapshot: Any, goal: Any) -> Any:
-        await self.flush(goal)
+        await self.upload_log_through(goal)
         return await verify(self, snapshot, goal)
 
     patch.setattr(ArchiveManager, "compare_snapshot_with_archive", flushed_first)
@@ -171,8 +171,8 @@ def _waits_for_all_followers(patch: Patch) -> None:
     async def found(self: LogBootstrapper, entry: Any) -> None:
         base = log_start_after_fork_or_recovery(entry, entry.members)
         for one in entry.members.current:
-            message = m.Bootstrap(entry.database_id, one.incarnation, entry.members, base)
-            await self._bootstrap_member(one, message)  # pyright: ignore[reportPrivateUsage]
+            message = m.BootstrapLogRequest(entry.database_id, one.incarnation, entry.members, base)
+            await self._create_log_on_follower(one, message)  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(LogBootstrapper, "bootstrap", found)
 
@@ -188,7 +188,7 @@ def _lets_others_in(patch: Patch) -> None:
         if self.open_transaction is None:
             submit(self, request)
         else:
-            self._priority_queue.push(request)  # pyright: ignore[reportPrivateUsage]
+            self._high_priority_job_queue.push(request)  # pyright: ignore[reportPrivateUsage]
             self._start_queued_jobs()  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(Writer, "submit", overtake)
@@ -246,7 +246,7 @@ def _counts_on_the_loop(patch: Patch) -> None:
 
 
 def _records_rolled_back_changes(patch: Patch) -> None:
-    patch.setattr(ChangeRecorder, "after_rollback", _nothing)
+    patch.setattr(ChangeFeedRecorder, "after_rollback", _nothing)
 
 
 def _nothing(*_: Any) -> Any:

@@ -106,7 +106,7 @@ def test_drain_under_load_empties_the_node_and_no_write_fails():
             ROUTING_ACTOR_NAME,
         ]
         async with writing(*busy):
-            assert (await ask(driver, "drain", NODE)).databases == 4
+            assert (await ask(driver, "start_node_drain", NODE)).databases == 4
             await until(lambda: system.find("primary:idle"))
             assert "primary:idle" in system.guests, "a brief wake starts no process"
             await drained(driver, seconds=25.0)
@@ -179,16 +179,16 @@ def test_nodes_drain_down_to_the_last_which_is_refused_and_undo_brings_one_back(
         *leaving, last = system.nodes
         async with writing(database):
             for node in leaving:
-                await ask(driver, "drain", node)
+                await ask(driver, "start_node_drain", node)
             with pytest.raises(NotAllowed, match="no other node"):
-                await ask(driver, "drain", last)
+                await ask(driver, "start_node_drain", last)
             await created(driver, "new", placement="shared")
             for node in leaving:
                 await drained(driver, node)
         assert {actor.node.name for actor in system.actors.values()} == {last}
-        assert (await ask(driver, "drain", NODE)).done
+        assert (await ask(driver, "start_node_drain", NODE)).done
 
-        await ask(driver, "undrain", NODE)
+        await ask(driver, "undo_node_drain", NODE)
         with pytest.raises(DrainIncomplete, match="undone"):
             await drained(driver)
         await until(lambda: on_node(system) == [FOLLOWER])
@@ -196,7 +196,7 @@ def test_nodes_drain_down_to_the_last_which_is_refused_and_undo_brings_one_back(
         assert FOLLOWER in await members(driver, "later")
         system.drains[NODE] = True
         with pytest.raises(NotAllowed, match="Ray is draining"):
-            await ask(driver, "undrain", NODE)
+            await ask(driver, "undo_node_drain", NODE)
 
     used(use)
 
@@ -210,7 +210,7 @@ def test_open_transaction_has_a_bounded_time_to_finish():
 
     async def use(system, driver):
         short, long = await populated(system, driver, short="dedicated", long="shared")
-        await ask(driver, "drain", NODE)
+        await ask(driver, "start_node_drain", NODE)
         seconds = int(limits.DRAIN_TRANSACTION_SECONDS)
         ends = await asyncio.gather(
             transact(short, seconds), transact(long, 4 * seconds), return_exceptions=True
@@ -233,7 +233,7 @@ def test_primary_serves_until_its_next_node_has_the_database():
 
         prefetch.catch_up = slowly
         async with writing(*databases) as durations:
-            await ask(driver, "drain", NODE)
+            await ask(driver, "start_node_drain", NODE)
             await drained(driver)
         assert len(downloads) == 2
         assert all(downloads)
@@ -250,7 +250,7 @@ def test_primary_stays_while_it_could_not_open_elsewhere():
     async def use(system, driver):
         (database,) = await populated(system, driver, own="dedicated")
         system.bucket.error = Unreachable("the bucket", "it is away")
-        await ask(driver, "drain", NODE)
+        await ask(driver, "start_node_drain", NODE)
         with pytest.raises(DrainIncomplete, match=r"still draining.*could not move primary:own.*it is away"):
             await drained(driver, seconds=18.0)
         assert on_node(system) == [FOLLOWER, "primary:own"]
@@ -268,7 +268,7 @@ def test_followers_of_a_dead_node_are_replaced_on_request():
         node = system.actors[max(await members(driver, "guest"))].node.name
         (follower,) = on_node(system, node)
         system.power_off(node)
-        assert not (await ask(driver, "drain", node)).done
+        assert not (await ask(driver, "start_node_drain", node)).done
         await drained(driver, node)
         assert follower not in await members(driver, "guest")
         assert not system.drains
@@ -284,7 +284,7 @@ def test_blocked_primary_stays_on_its_node():
             await driver.peers.call("primary:own", "status"), state=PRIMARY_BLOCKED_STATE
         )
         primary.status = partial(asyncio.sleep, 0, blocked)
-        await ask(driver, "drain", NODE)
+        await ask(driver, "start_node_drain", NODE)
         with pytest.raises(DrainIncomplete, match="evidence of a lost write"):
             await drained(driver, seconds=12.0)
         assert system.service("primary:own") is primary

@@ -30,11 +30,11 @@ from raylite.policies.errors import (
     Error,
     NotAllowed,
 )
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 
 def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
-    """A late `Bootstrap` message must not erase the log, or two more absent followers lose an acknowledged write."""
+    """A late bootstrap must not erase the log, or two more absent followers lose an acknowledged write."""
 
     async def scenario(system: System) -> None:
         await system.actors[REGISTRY_ACTOR_NAME].up.wait()
@@ -66,7 +66,7 @@ def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
             for one in nodes[1:3]:
                 system.power_off(one)
             await insert(database, 99)
-            system.kill(primary_name("shop"))
+            system.kill(primary_actor_name("shop"))
             for one in nodes[1:3]:
                 system.power_on(one)
             for one in (nodes[0], nodes[4]):
@@ -86,10 +86,10 @@ def test_interrupted_membership_change_finishes_and_allows_the_next() -> None:
         members = core_of(system).members.current
         first, second = members[1].follower, members[2].follower
         change = asyncio.create_task(
-            driver.peers.call(primary_name("shop"), "replace_follower", first, "", seconds=60.0)
+            driver.peers.call(primary_actor_name("shop"), "replace_follower", first, "", seconds=60.0)
         )
         await until(lambda: core_of(system) and core_of(system).members.incoming)
-        system.kill(primary_name("shop"))
+        system.kill(primary_actor_name("shop"))
         with contextlib.suppress(Error):
             await change
         await insert(database, 1)
@@ -110,13 +110,13 @@ def test_membership_change_succeeds_while_write_queue_is_full() -> None:
         limits.WAITING_QUERIES, limits.MAX_GROUP_COMMIT_QUERIES = 128, 1
         database = await prepared(driver, "shop")
         core = core_of(system)
-        node = system.actors[primary_name("shop")].node
+        node = system.actors[primary_actor_name("shop")].node
         node.slow = 1.0
         waiting = [asyncio.create_task(insert(database, number)) for number in range(140)]
         await asyncio.sleep(0.5)
         follower = core.members.current[1].follower
         change = asyncio.create_task(
-            driver.peers.call(primary_name("shop"), "replace_follower", follower, "", seconds=120.0)
+            driver.peers.call(primary_actor_name("shop"), "replace_follower", follower, "", seconds=120.0)
         )
         await asyncio.sleep(5)
         node.slow = 0.0
@@ -133,7 +133,7 @@ def test_follower_with_lost_disk_rejoins_an_idle_database() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         await insert(database, 1)
-        system.kill(primary_name("shop"))  # the next primary has no earlier entries in memory
+        system.kill(primary_actor_name("shop"))  # the next primary has no earlier entries in memory
         await rows(database)
         await asyncio.sleep(120)  # by then nobody but cold storage has any of it
         lost = elsewhere(system)[0]
@@ -150,7 +150,7 @@ def test_returned_follower_is_replaced_again() -> None:
     async def use(system: System, driver: Driver) -> None:
         await insert(await prepared(driver, "shop"), 1)
         one, another = (member.follower for member in elsewhere(system)[:2])
-        primary = primary_name("shop")
+        primary = primary_actor_name("shop")
         await driver.peers.call(primary, "replace_follower", one, "", seconds=60.0)
         await driver.peers.call(primary, "replace_follower", another, one, seconds=60.0)
         system.power_off(system.actors[one].node.name)
@@ -175,7 +175,7 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
             assert await rows(database) == [1]
             await asyncio.sleep(1.0)
         if "asleep" in meanwhile:
-            await until(lambda: primary_name("shop") not in system.actors)
+            await until(lambda: primary_actor_name("shop") not in system.actors)
         if "deleted" in meanwhile:
             await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
             await asyncio.sleep(2 * limits.DROP_LOG_REQUEST_RESEND_SECONDS)
@@ -183,8 +183,8 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
         await system.actors[away].up.wait()
         await until(lambda: system.actors[away].service._log_store)
         journal = system.actors[away].service._log_store.journal
-        assert journal.oldest_segment < journal.newest_segment
-        await until(lambda: journal.oldest_segment == journal.newest_segment)
+        assert journal.oldest_segment_number < journal.newest_segment_number
+        await until(lambda: journal.oldest_segment_number == journal.newest_segment_number)
         assert "deleted" in meanwhile or await rows(database) == [1]
 
     used(use, rest_seconds=3.0 if "asleep" in meanwhile else 0.0)
@@ -223,7 +223,9 @@ def test_follower_memory_is_bounded_without_trimming() -> None:
                 await insert(database, number)
             core = core_of(system)
             name, followers = core.database_id, [one.follower for one in core.members.current]
-            system.kill(primary_name("shop"))  # the next one has no more than the end of the log in memory
+            system.kill(
+                primary_actor_name("shop")
+            )  # the next one has no more than the end of the log in memory
             await asyncio.sleep(5)
             for number, follower in enumerate(followers[:3], 250):
                 system.lose_disk(system.actors[follower].node.name)
@@ -259,7 +261,7 @@ def test_database_opens_when_its_unreplicated_tail_is_lost() -> None:
         large = database.prepare("INSERT INTO t VALUES (zeroblob(9000000))")
         lost = asyncio.create_task(large.run(timeout=5.0))
         await asyncio.sleep(0.5)
-        system.kill(primary_name("shop"))
+        system.kill(primary_actor_name("shop"))
         for process in paused[:2]:
             assert process is not None
             process.resume()

@@ -17,7 +17,7 @@ from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
 from raylite.policies import limits
-from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_actor_name
 
 
 def test_hibernating_database_survives_three_successive_disk_losses() -> None:
@@ -26,7 +26,7 @@ def test_hibernating_database_survives_three_successive_disk_losses() -> None:
         await insert(database, 1)
         members = core_of(system).members.current
         nodes = [system.actors[one.follower].node.name for one in members]
-        await until(lambda: primary_name("shop") not in system.actors)
+        await until(lambda: primary_actor_name("shop") not in system.actors)
         for node in nodes[:2]:
             system.lose_disk(node)
             await asyncio.sleep(100)
@@ -34,7 +34,7 @@ def test_hibernating_database_survives_three_successive_disk_losses() -> None:
         await asyncio.sleep(200)
         system.lose_disk(nodes[3])
         await asyncio.sleep(100)
-        await until(lambda: primary_name("shop") not in system.actors)
+        await until(lambda: primary_actor_name("shop") not in system.actors)
         assert await rows(database) == [1]
 
     used(use, rest_seconds=5.0)
@@ -49,7 +49,7 @@ def test_repair_wakes_few_databases_at_a_time() -> None:
         names = [f"shop{number}" for number in range(3 * len(system.nodes))]
 
         def awake() -> int:
-            return sum(primary_name(name) in system.actors for name in names)
+            return sum(primary_actor_name(name) in system.actors for name in names)
 
         async def use() -> None:
             entries = [await driver.entry(name) for name in names]
@@ -105,7 +105,7 @@ def test_database_wakes_while_routing_actor_hangs() -> None:
             database = await prepared(driver, "shop")
             await insert(database, 1)
             async with asyncio.timeout(60):
-                while primary_name("shop") in system.actors:
+                while primary_actor_name("shop") in system.actors:
                     await asyncio.sleep(0.5)
             await asyncio.sleep(5)
             routing = system.actors[ROUTING_ACTOR_NAME].process
@@ -124,7 +124,7 @@ def test_database_wakes_promptly_while_routing_actor_is_down() -> None:
 
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
-        while primary_name("shop") in system.actors:
+        while primary_actor_name("shop") in system.actors:
             system.kill(ROUTING_ACTOR_NAME)
             await asyncio.sleep(0.05)
         began = system.loop.time()

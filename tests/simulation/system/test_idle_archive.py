@@ -9,9 +9,9 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold.retention import RetentionPass
 from raylite.policies import limits
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 
-PRIMARY = primary_name("shop")
+PRIMARY = primary_actor_name("shop")
 
 
 def record_requests(system):

@@ -23,10 +23,15 @@ from raylite.actors.replica.replica import Replica
 from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
-from raylite.policies.hosting import HostAssignments
+from raylite.policies.hosting import HostActorAssignments
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import PrimaryConfig, ReplicaConfig, follower_name, primary_or_replica_directory
+from raylite.policies.system import (
+    PrimaryConfig,
+    ReplicaConfig,
+    follower_actor_name,
+    primary_or_replica_directory,
+)
 
 HOST, OTHER = "unlisted:0", "unlisted:1"
 """The registry does not take these names for hosts, so it leaves their guests alone."""
@@ -52,7 +57,7 @@ class World:
         receive = LogStore.receive
 
         def record(logs: LogStore, payload: Any) -> Any:
-            if payload.database in {one.database_id for one in self.configs.values()}:
+            if payload.database_id in {one.database_id for one in self.configs.values()}:
                 self.seen.append((logs, payload))
             return receive(logs, payload)
 
@@ -67,13 +72,13 @@ class World:
 
     async def create(self, name: str) -> None:
         database_id, members = f"{len(self.configs) + 1:032x}", []
-        for follower in map(follower_name, range(5)):
-            joined = await self.system.told(self.peers, follower, m.Join(database_id))
+        for follower in map(follower_actor_name, range(5)):
+            joined = await self.system.told(self.peers, follower, m.CreateLogRequest(database_id))
             members.append(Member(follower, joined.incarnation))
         founded = Members(tuple(members))
         for one in members:
             await self.system.told(
-                self.peers, one.follower, m.Bootstrap(database_id, one.incarnation, founded)
+                self.peers, one.follower, m.BootstrapLogRequest(database_id, one.incarnation, founded)
             )
         directory = primary_or_replica_directory(database_id, "primary")
         self.configs[name] = PrimaryConfig(database_id, name, founded, "enam", directory)
@@ -81,12 +86,16 @@ class World:
         await self.rows(name, "CREATE TABLE t (n)")
 
     async def open(self, name: str, host: str = HOST) -> None:
-        await self.call(host, "assign", HostAssignments(next(self._versions), (self.configs[name],)))
-        await self.call(host, "call_guest", f"primary:{name}", "up")
+        await self.call(
+            host, "apply_guest_assignments", HostActorAssignments(next(self._versions), (self.configs[name],))
+        )
+        await self.call(host, "call_guest", f"primary:{name}", "wait_until_started")
 
     async def close(self, name: str) -> None:
         await self.call(
-            HOST, "assign", HostAssignments(next(self._versions), actors_to_close=(f"primary:{name}",))
+            HOST,
+            "apply_guest_assignments",
+            HostActorAssignments(next(self._versions), actors_to_close=(f"primary:{name}",)),
         )
 
     async def call(self, host: str, method: str, *arguments: object) -> Any:
@@ -110,7 +119,7 @@ class World:
         return self.system.actors[HOST].service.find_hosted_actor(f"primary:{name}")
 
     def log(self, number: int, name: str) -> Any:
-        logs = self.system.actors[follower_name(number)].service._log_store
+        logs = self.system.actors[follower_actor_name(number)].service._log_store
         return logs._logs_by_database.get(self.configs[name].database_id) if logs else None
 
     async def rest(self, seconds: float = 6.0) -> None:
@@ -144,14 +153,16 @@ def test_idle_primary_sends_nothing_and_is_not_missed() -> None:
         status = await world.call(HOST, "call_guest", "primary:shop", "status")
         await asyncio.sleep(1)
         assert (status.answering, status.problems) == (5, ())
-        assert primary.replicator.is_idle
-        assert primary.replicator.core.leader.chunk_window.size_bytes <= IDLE_LEADER_CHUNK_CACHE_BYTES
+        assert primary.replicator.is_heartbeat_timer_paused
+        assert (
+            primary.replicator.state_machine.leader.chunk_window.size_bytes <= IDLE_LEADER_CHUNK_CACHE_BYTES
+        )
         assert not world.seen
         assert primary.config.database_id not in world.reported
         await world.rows("shop")
         await asyncio.sleep(2)
-        assert Counter(type(one) for _, one in world.seen) == {m.Append: 5}
-        assert len(await world.call(HOST, "call_guest", "primary:shop", "current_members")) == 5
+        assert Counter(type(one) for _, one in world.seen) == {m.AppendRequest: 5}
+        assert len(await world.call(HOST, "call_guest", "primary:shop", "current_follower_names")) == 5
 
     hosted(use)
 
@@ -160,7 +171,7 @@ def test_continuous_reads_keep_the_lease() -> None:
     async def use(world: World) -> None:
         for _ in range(10):
             await asyncio.sleep(0.5)
-            assert world.primary("shop").replicator.core.leader.holds_lease(world.system.loop.time())
+            assert world.primary("shop").replicator.state_machine.leader.holds_lease(world.system.loop.time())
             await world.rows("shop")
 
     hosted(use)
@@ -183,14 +194,14 @@ def test_returning_follower_resumes_only_the_databases_that_it_lacks() -> None:
         world.system.power_off("node-4")
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest()
-        assert world.primary("shop").replicator.is_idle
+        assert world.primary("shop").replicator.is_heartbeat_timer_paused
         assert (await world.call(HOST, "report", 0.0)).unresponsive_followers == ("follower:4",)
         assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 4
         world.system.power_on("node-4")
         await until(lambda: world.seen)
         await asyncio.sleep(3)
         assert world.log(4, "shop").commit_position == world.primary("shop").position
-        assert {one.database for _, one in world.seen} == {world.configs["shop"].database_id}
+        assert {one.database_id for _, one in world.seen} == {world.configs["shop"].database_id}
         assert (await world.call(HOST, "call_guest", "primary:other", "status")).answering == 5
 
     hosted(use)
@@ -200,7 +211,7 @@ def test_idle_primary_serves_after_all_followers_restarted() -> None:
     async def use(world: World) -> None:
         await world.rest(3.0)
         for number in range(5):
-            world.system.kill(follower_name(number))
+            world.system.kill(follower_actor_name(number))
         await world.rest(8.0)
         await world.rows("shop")
         await world.rows("shop", "INSERT INTO t VALUES (1)")
@@ -212,7 +223,7 @@ def test_follower_that_lost_its_disk_rejoins_an_idle_primary() -> None:
     async def use(world: World) -> None:
         await world.rest(3.0)
         world.system.lose_disk("node-4")
-        core = world.primary("shop").replicator.core
+        core = world.primary("shop").replicator.state_machine
         await until(
             lambda: (
                 core.members != world.configs["shop"].members
@@ -234,7 +245,7 @@ def test_idle_primary_replaces_a_follower_that_is_gone() -> None:
         type(world.primary("shop").registry_client()).choose_replacement_follower = substitute
         await world.rest(3.0)
         world.system.power_off("node-4")
-        core = world.primary("shop").replicator.core
+        core = world.primary("shop").replicator.state_machine
         await until(lambda: core.members.current[4].follower == "follower:5")
 
     hosted(use)
@@ -254,8 +265,8 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
         await world.rest(3.0)
         assert all(world.log(one, "shop").base_position == position for one in range(5))
         await world.open("shop")
-        assert sum(isinstance(one, m.Promise) for _, one in world.seen) <= 5
-        appends = [(name, one) for name, one in world.seen if isinstance(one, m.Append)]
+        assert sum(isinstance(one, m.EpochPromiseRequest) for _, one in world.seen) <= 5
+        appends = [(name, one) for name, one in world.seen if isinstance(one, m.AppendRequest)]
         assert sum(bool(first.chunks) for first in dict(reversed(appends)).values()) >= 3
 
     hosted(use, cold=True)
@@ -291,8 +302,8 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
 
         PeerActorClient.endpoint, PeerActorClient.report_primary_missing = locate, report_primary_missing
         guest, own = (ReplicaConfig(database_id, "shop", one, f"replica-{one}") for one in ("enam", "weur"))
-        await world.call(OTHER, "assign", HostAssignments(50, (guest,)))
-        await world.call(OTHER, "call_guest", "replica:shop:enam", "up")
+        await world.call(OTHER, "apply_guest_assignments", HostActorAssignments(50, (guest,)))
+        await world.call(OTHER, "call_guest", "replica:shop:enam", "wait_until_started")
         replica = system.actors[OTHER].service.find_hosted_actor("replica:shop:enam")
         assert replica._replica_database.is_open
         node = system.nodes["node-1"]
@@ -303,7 +314,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest()
         assert replica.position == system.actors["own"].service.position == world.primary("shop").position
-        assert world.primary("shop").replicator.is_idle
+        assert world.primary("shop").replicator.is_heartbeat_timer_paused
         assert not missed
         system.end("own")
         await world.close("shop")
@@ -329,7 +340,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
 def test_guest_stops_at_any_moment_and_concurrently(seconds: float) -> None:
     async def use(world: World) -> None:
         await world.close("shop")
-        await world.call(HOST, "assign", HostAssignments(50, (world.configs["shop"],)))
+        await world.call(HOST, "apply_guest_assignments", HostActorAssignments(50, (world.configs["shop"],)))
         await asyncio.sleep(seconds)
         stops = [world.call(HOST, "call_guest", "primary:shop", "stop") for _ in range(3)]
         await asyncio.gather(*stops)
@@ -348,11 +359,15 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
     async def use(world: World) -> None:
         await world.rest(3.0)
         receive, loop, primary = LogStore.receive, world.system.loop, world.primary("shop")
-        deaf = [world.system.actors[follower_name(one)].service._log_store for one in range(losing)]
+        deaf = [world.system.actors[follower_actor_name(one)].service._log_store for one in range(losing)]
         before, lost_until = primary.position, loop.time() + 0.2
 
         def lose(logs: LogStore, payload: Any) -> Any:
-            if payload.database == primary.config.database_id and logs in deaf and loop.time() < lost_until:
+            if (
+                payload.database_id == primary.config.database_id
+                and logs in deaf
+                and loop.time() < lost_until
+            ):
                 raise Unreachable("the follower", "the message is lost")
             return receive(logs, payload)
 
@@ -361,7 +376,7 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
         await world.rest(3.0)
         assert primary.position != before
         assert all(world.log(one, "shop").commit_position == primary.position for one in range(5))
-        assert primary.replicator.is_idle
+        assert primary.replicator.is_heartbeat_timer_paused
 
     hosted(use)
 

@@ -117,7 +117,7 @@ def test_script_in_flight_to_a_stopping_primary_is_retried(placement, cause):
         if cause == "placement":
             await move(system, driver)
         elif cause == "node drain":
-            await ask(driver, "drain", NODE)
+            await ask(driver, "start_node_drain", NODE)
             await drained(driver)
         else:
             await hibernate(system, driver, "shop")
@@ -130,7 +130,7 @@ def test_script_in_flight_to_a_stopping_primary_is_retried(placement, cause):
 def test_backlog_of_scripts_does_not_prevent_a_move():
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
-        system.service(PRIMARY)._dispatcher.writer._start_queued_jobs = lambda: (
+        system.service(PRIMARY)._query_dispatcher.writer._start_queued_jobs = lambda: (
             None
         )  # its queue never advances
         scripts = asyncio.gather(*(script(database, number, None) for number in range(5)))
@@ -147,7 +147,7 @@ def test_script_in_flight_at_a_crash_is_not_retried():
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
         position = (primary := system.service(PRIMARY)).position
-        primary._dispatcher._send_held_response = lambda *arguments: None
+        primary._query_dispatcher._send_held_response = lambda *arguments: None
         running = asyncio.create_task(script(database, 1, None))
         await until(lambda: primary.position != position)
         system.kill(PRIMARY)
@@ -174,7 +174,7 @@ def test_request_outlasts_a_move_that_is_abandoned(request_, tmp_path):
             async def draining(*arguments):
                 if not drains:
                     drains.append(1)
-                    primary._dispatcher.rejects_queries_until = system.loop.now + 1
+                    primary._query_dispatcher.rejects_queries_until = system.loop.now + 1
                 return await original(*arguments)
 
             setattr(owner, method, draining)
@@ -237,11 +237,11 @@ def test_primary_that_is_drained_before_it_opens_admits_nothing():
         old = system.service(PRIMARY)
         system.kill(PRIMARY)
         await until(lambda: system.service(PRIMARY) not in (None, old))
-        assert system.service(PRIMARY)._dispatcher is None
-        assert await driver.peers.call(PRIMARY, "drain", 1.0)
+        assert system.service(PRIMARY)._query_dispatcher is None
+        assert await driver.peers.call(PRIMARY, "drain_queries", 1.0)
         running = asyncio.create_task(script(database, 1, None))
         await asyncio.sleep(10)
-        assert system.service(PRIMARY)._dispatcher is not None
+        assert system.service(PRIMARY)._query_dispatcher is not None
         assert not running.done()
         await move(system, driver)
         await running
@@ -274,7 +274,7 @@ def test_scripts_survive_a_node_drain_that_cannot_wait(obstacle):
                 await transact()
 
         async with requesting(script, database, None):
-            await asyncio.gather(ask(driver, "drain", NODE), obstruct())
+            await asyncio.gather(ask(driver, "start_node_drain", NODE), obstruct())
             await drained(driver)
 
     used(use)
@@ -292,7 +292,7 @@ def test_node_drain_waits_for_a_running_import(tmp_path):
         ImportJob.run = slowly
         running = asyncio.create_task(import_file(database, 1, tmp_path))
         await asyncio.sleep(1)
-        await ask(driver, "drain", NODE)
+        await ask(driver, "start_node_drain", NODE)
         with pytest.raises(DrainIncomplete, match="waits for a running script, import or restore"):
             await drained(driver, seconds=3 * limits.DRAIN_TRANSACTION_SECONDS)
         await running

@@ -27,7 +27,7 @@ from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement import promotion
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 SHARED = Config(placement="shared")
 
@@ -39,7 +39,7 @@ def hosts(system):
 def guests(system):
     """Return the running guests of all hosts by name."""
     services = (system.actors[name].service for name in hosts(system) if system.actors[name].up.is_set())
-    return {guest.name: guest for host in services for guest in host.guests.running_guests()}
+    return {guest.name: guest for host in services for guest in host.guest_supervisor.running_guests()}
 
 
 def dedicated(system):
@@ -58,7 +58,9 @@ async def created(driver, name, replication="disabled", placement="auto"):
 
 def one_slot():
     """Give the whole system one dedicated slot, instead of at least one per node."""
-    host_placement.max_dedicated_databases = balancer.max_dedicated_databases = lambda config, nodes: 1
+    host_placement.max_databases_with_own_actors = balancer.max_databases_with_own_actors = (
+        lambda config, nodes: 1
+    )
 
 
 def test_databases_beyond_the_dedicated_slots_run_in_a_host():
@@ -71,7 +73,7 @@ def test_databases_beyond_the_dedicated_slots_run_in_a_host():
         await created(driver, "pinned", placement="dedicated")
         assert hosts(system) == ["host:enam:0"]
         assert list(guests(system)) == ["primary:b"]
-        assert await ask(driver, "locate", "primary:b") == "host:enam:0"
+        assert await ask(driver, "locate_host_of_actor", "primary:b") == "host:enam:0"
         found = await ask(driver, "overview")
         assert (
             found.hosted_database_count,
@@ -95,7 +97,7 @@ def test_replicas_start_on_demand_unless_listed_and_hibernation_forgets_them():
         await created(driver, "listed", "weur")
         await until(lambda: "replica:listed:weur" in guests(system))
         assert (await ask(driver, "lookup", "a")).on_demand_regions == ("apac", "enam", "weur")
-        await ask(driver, "open_replica", "a", "weur")
+        await ask(driver, "start_replica_in_region", "a", "weur")
         assert "replica:a:weur" in guests(system)
         assert hosts(system) == ["host:enam:0", "host:weur:0"]
         await until(lambda: not guests(system))
@@ -146,7 +148,7 @@ def test_reports_never_end_a_guest_without_a_lease():
         await created(driver, "a")
         entry, guest = await ask(driver, "lookup", "a"), guests(system)["primary:a"]
         guest.replicator.stop()  # its lease lapses
-        await asyncio.sleep(3 * limits.LEASE_SECONDS)
+        await asyncio.sleep(3 * limits.MIN_LEADER_LEASE_SECONDS)
         assert not await ask(driver, "report_primary_missing", "a")
         assert await ask(driver, "report_unresponsive_primaries", [entry.database_id]) == ()
         assert not await ask(driver, "report_unresponsive_replica", "replica:a:enam")
@@ -173,10 +175,10 @@ def test_host_that_misses_an_assignment_gets_a_complete_list():
         host = system.actors["host:enam:0"].service
 
         async def lose(change):
-            del host.assign
+            del host.apply_guest_assignments
             raise Unreachable("host:enam:0", "the message was lost")
 
-        host.assign = lose
+        host.apply_guest_assignments = lose
         await created(driver, "b")
 
     used(use, config=SHARED)
@@ -201,10 +203,10 @@ def test_stuck_guest_is_pinned_and_its_neighbours_leave_before_the_host_is_repla
         stuck, neighbour = await created(driver, "stuck"), await created(driver, "neighbour")
         await insert(stuck, 1)
         actor = system.actors["host:enam:0"]
-        actor.service.guests.guest_names_stuck_stopping["primary:stuck"] = None
+        actor.service.guest_supervisor.guest_names_stuck_stopping["primary:stuck"] = None
         await until(lambda: system.actors.get("host:enam:0") is not actor)
-        assert await ask(driver, "locate", "primary:neighbour") == "host:enam:1"
-        assert (await ask(driver, "lookup", "stuck")).placement == "dedicated"
+        assert await ask(driver, "locate_host_of_actor", "primary:neighbour") == "host:enam:1"
+        assert (await ask(driver, "lookup", "stuck")).placement_mode == "dedicated"
         assert dedicated(system) == ["primary:stuck"]
         await insert(neighbour, 1)
         assert await rows(stuck) == [1]
@@ -253,10 +255,10 @@ def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
         guest = guests(system)["primary:a"]
 
         async def refuse(seconds, force):
-            del guest.drain
+            del guest.drain_queries
             return False
 
-        guest.drain = refuse
+        guest.drain_queries = refuse
         await ask(driver, "set_placement", "a", "dedicated")
         await until(lambda: dedicated(system))
         await until(lambda: not dedicated(system), 5)
@@ -270,7 +272,7 @@ def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
 
 @pytest.mark.parametrize("target", ["dedicated", "shared"])
 @pytest.mark.parametrize(
-    ("owner", "step"), [(DatabaseMover, "_drain_primary"), (DatabaseActorReconciler, "_stop_actor")]
+    ("owner", "step"), [(DatabaseMover, "_drain_primary_queries"), (DatabaseActorReconciler, "_stop_actor")]
 )
 def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, owner, step):
     async def use(system, driver):
@@ -302,11 +304,11 @@ def test_database_that_stays_busy_displaces_an_idle_one():
         idle, busy = await created(driver, "idle"), await created(driver, "busy")
         async with writing(system, busy, 0.3):
             await asyncio.sleep(4)
-            assert dedicated(system) == [primary_name("idle")]
-            await until(lambda: dedicated(system) == [primary_name("busy")])
+            assert dedicated(system) == [primary_actor_name("idle")]
+            await until(lambda: dedicated(system) == [primary_actor_name("busy")])
         async with writing(system, idle, 0.3):
             await asyncio.sleep(20)
-        assert dedicated(system) == [primary_name("busy")], "both stay for a while"
+        assert dedicated(system) == [primary_actor_name("busy")], "both stay for a while"
 
     used(use)
 
@@ -320,7 +322,9 @@ def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
             await found(self, entry)
 
         LogBootstrapper.bootstrap = counted
-        entries = await asyncio.gather(*(ask(driver, "ensure", "a", "", "enam") for _ in range(3)))
+        entries = await asyncio.gather(
+            *(ask(driver, "get_or_create_database", "a", "", "enam") for _ in range(3))
+        )
         assert len({one.database_id for one in entries}) == 1
         await ask(driver, "wake", "a")
         assert calls == ["a"]
@@ -383,7 +387,7 @@ def test_database_wakes_on_the_node_that_has_its_file():
         await until(lambda: len(hosts(system)) == 2)
         await asyncio.sleep(3)
         await created(driver, "c")
-        assert await ask(driver, "locate", "primary:c") == "host:enam:1"
+        assert await ask(driver, "locate_host_of_actor", "primary:c") == "host:enam:1"
         await until(lambda: not guests(system))
         assert (await ask(driver, "wake", "c")).primary_host_actor == "host:enam:1"
 
@@ -448,13 +452,13 @@ def test_host_over_its_buffer_budget_evicts_idle_guests():
         await created(driver, "b")
         await created(driver, "c")
         service = system.service("host:enam:0")
-        assert (await service.report(0.0)).capacity > 3
+        assert (await service.report(0.0)).max_hosted_actors > 3
         Primary.memory_bytes = TOTAL_GUEST_BUFFER_BUDGET_BYTES // 3 + 1
-        assert (await service.report(0.0)).capacity == 2
+        assert (await service.report(0.0)).max_hosted_actors == 2
         await until(lambda: "primary:a" not in guests(system), 10)
         await asyncio.sleep(3)
         assert "primary:c" in guests(system)
-        assert (await service.report(0.0)).capacity > 3
+        assert (await service.report(0.0)).max_hosted_actors > 3
 
     used(use, config=SHARED)
 
@@ -474,7 +478,7 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
             release(self)
 
         PrimaryDatabaseFile.close, DatabaseDirectory.unlock = closing, releasing
-        guest.environment.request_exit()
+        guest.environment.request_actor_exit()
         assert guest.is_fenced
         await until(lambda: len(steps) >= 2)
         assert steps == [("closed", True), ("unlocked", True)]

@@ -23,7 +23,7 @@ from raylite.actors.sqlite.trace import QueryTracer
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.query import Statement
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 SLOW_SQL = "SELECT max(n) FROM t"
 
@@ -79,7 +79,7 @@ def test_only_fast_reads_without_count_run_on_the_event_loop() -> None:
 
         def watched(self: QueryTracer) -> None:
             process = running.get()
-            if process and process.name == primary_name("shop"):
+            if process and process.name == primary_actor_name("shop"):
                 on_loop.append(process.is_on_loop)
             finish(self)
 
@@ -182,7 +182,7 @@ def test_reads_up_to_the_queue_limit_succeed_beside_writes() -> None:
 
         async def use() -> None:
             database = await prepared(driver, "shop")
-            system.actors[primary_name("shop")].node.slow = 0.2
+            system.actors[primary_actor_name("shop")].node.slow = 0.2
 
             async def read() -> None:
                 for _ in range(60):

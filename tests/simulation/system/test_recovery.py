@@ -37,7 +37,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 
 def test_database_is_recovered_while_others_keep_running() -> None:
@@ -179,7 +179,7 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
         )
         entry: DatabaseEntry = await driver.peers.call(REGISTRY_ACTOR_NAME, "lookup", "shop")
         aside = registry._open_recovery_staging_archive(own)
-        held = aside.inspect()
+        held = aside.read_state()
         stale = LogEntryWriter(
             1,
             held.newest_restore_point.bookmark,
@@ -219,7 +219,7 @@ def test_recovery_waits_for_a_silent_follower() -> None:
         for one in {*everyone} - {behind, longer}:
             give_up(system, one, own)
         system.power_off(system.actors[longer].node.name)
-        system.kill(primary_name("shop"))
+        system.kill(primary_actor_name("shop"))
         system.power_on(system.actors[behind].node.name)
         await asyncio.sleep(3)
         system.bucket.error = None

@@ -33,7 +33,7 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unreachable,
 )
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 
 def test_registry_survives_losing_its_quorum_at_startup() -> None:
@@ -131,7 +131,7 @@ def test_undelete_restores_every_setting() -> None:
         await (await driver.connect("shop")).exec("CREATE TABLE t (n)")
         await call("delete", "shop")
         assert (await call("undelete", "shop")).primary_host_actor == ""
-        run = system.actors[REGISTRY_ACTOR_NAME].service._catalogue.run
+        run = system.actors[REGISTRY_ACTOR_NAME].service._catalogue.run_statement
         columns = [name for (name,) in await run("SELECT name FROM pragma_table_info('databases')")]
         (row,) = await run("SELECT * FROM databases")
         assert {
@@ -154,12 +154,12 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
             partial(driver.peers.call, REGISTRY_ACTOR_NAME),
         )
         settled = asyncio.Event()
-        system.actors[primary_name("shop")].service._restart_after_quiesce_timer.start = settled.set
+        system.actors[primary_actor_name("shop")].service._restart_after_quiesce_timer.start = settled.set
         delete = partial(call, "delete", "shop", seconds=180.0)
         deleting = None if rest_seconds else asyncio.create_task(delete())
         await settled.wait()
         async with databases.lock_database_name("shop"):
-            system.kill(primary_name("shop"))  # as it would do by itself
+            system.kill(primary_actor_name("shop"))  # as it would do by itself
             await asyncio.sleep(limits.RESTART_AFTER_QUIESCE_SECONDS + 2)
             await insert_many(database, range(20))
         await asyncio.sleep(1)

@@ -68,7 +68,7 @@ class Shop:
         self.stop(self.members[3:])
         if skipped_epochs:
             for one in core_of(self.system).members.current[:3]:
-                promise = m.Promise(self.id, one.incarnation, 0, skipped_epochs, "")
+                promise = m.EpochPromiseRequest(self.id, one.incarnation, 0, skipped_epochs, "")
                 await self.system.told(self.driver.peers, one.follower, promise)
         await insert_many(self.db, range(2, 12))
         if evidence == "cold storage":
@@ -83,9 +83,9 @@ class Shop:
 
     async def log_of(self, follower):
         """Return the follower's last entry, and the entry behind which its log begins."""
-        held = await self.system.told(self.driver.peers, follower, m.InspectLog(self.id))
+        held = await self.system.told(self.driver.peers, follower, m.LogStatusRequest(self.id))
         log = self.system.actors[follower].service._log_store._logs_by_database[self.id]
-        return held.tail, log.base_position
+        return held.last_entry_position, log.base_position
 
     async def resolve(self, name="shop", *, take=False):
         return "\n".join(await resolve_log_conflicts(self.driver.peers.call, name, take_cold_storage=take))
@@ -276,7 +276,7 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
         shop.restart({})
         await insert(shop.db, 2)
         await shop.db.span()
-        await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "flush")
+        await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "flush_to_cold_storage")
         original, objects = shop.snapshot(shop.nodes), shop.objects()
 
         sweep, swept = RetentionPass.delete_expired_history, []
@@ -311,7 +311,7 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
             shop.restart({})
             await insert(shop.db, number)
         await shop.db.span()
-        await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "flush")
+        await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "flush_to_cold_storage")
         objects = shop.objects()
 
         shop.restart(original)
@@ -345,7 +345,7 @@ def test_running_primary_notices_a_foreign_segment_before_its_next_upload(after_
         Archive(shop.system.bucket, shop.id).upload_segment(end, [entry.encoded_bytes_or_wal_chunk])
         await insert(shop.db, 2)
         with pytest.raises(Unreachable, match="is not in this database's history"):
-            await shop.driver.peers.call(PRIMARY, "flush")
+            await shop.driver.peers.call(PRIMARY, "flush_to_cold_storage")
 
     simulate(case)
 

@@ -31,7 +31,7 @@ from raylite.policies.errors import (
     Error,
     StorageFull,
 )
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 
 
 @pytest.mark.parametrize("first", [0, 4096])
@@ -42,7 +42,7 @@ def test_corrupt_file_is_rebuilt(first: int) -> None:
         for number in range(60):
             await insert(database, number)
         await asyncio.sleep(2)
-        system.kill(primary_name("shop"))
+        system.kill(primary_actor_name("shop"))
         for file in system.directory.glob("node-*/databases/*/*/generation-*/database"):
             data = bytearray(file.read_bytes())
             for page in range(first, len(data), 4096):
@@ -63,19 +63,19 @@ def test_new_file_is_rebuilt_at_once_and_only_a_repeated_rebuild_waits(placement
         await insert(database, 1)
 
         async def is_rebuilt_after_corruption():
-            primary = system.service(primary_name("shop"))
+            primary = system.service(primary_actor_name("shop"))
             context = contextvars.copy_context()
             context.run(running.set, system.find(primary.name)[0].process)
             error = Corrupt("the database file", "page 2", "malformed")
-            system.loop.call_soon(primary._dispatcher.report_corruption, error, context=context)
+            system.loop.call_soon(primary._query_dispatcher.report_corruption, error, context=context)
             await asyncio.sleep(5)
             assert await rows(database) == [1]
-            return system.service(primary_name("shop")) is not primary
+            return system.service(primary_actor_name("shop")) is not primary
 
         limits.DAMAGED_AGAIN_SECONDS = 30.0
         assert await is_rebuilt_after_corruption()
         assert not await is_rebuilt_after_corruption()
-        status = await system.service(primary_name("shop")).status()
+        status = await system.service(primary_actor_name("shop")).status()
         assert "still corrupt" in " ".join(status.problems)
         await asyncio.sleep(limits.DAMAGED_AGAIN_SECONDS)
         assert await is_rebuilt_after_corruption()
@@ -89,7 +89,7 @@ def test_corrupt_file_found_by_verify_is_rebuilt() -> None:
         database = await prepared(driver, "shop")
         await insert_many(database, range(60))
         await asyncio.sleep(2)
-        system.kill(primary_name("shop"))
+        system.kill(primary_actor_name("shop"))
         for file in system.directory.glob("node-*/databases/*/primary/generation-*/database"):
             data = bytearray(file.read_bytes())
             data[4096 : 4096 + 64] = b"\xa5" * 64

@@ -11,7 +11,7 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.cluster.survey import assign_followers_to_nodes
 from raylite.actors.ports.cluster import DiskScanResult
 from raylite.actors.startup.data_directory import DirectoryContents
-from raylite.policies.system import REGISTRY_ACTOR_NAME, StorageNodeGoal
+from raylite.policies.system import REGISTRY_ACTOR_NAME, FollowerNodeCountTarget
 
 UNHELD = "node-5"
 
@@ -20,10 +20,10 @@ def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
     start_follower = System.start_follower
 
     async def survey(self, sites, *, spare, scope):
-        alive = await self.nodes()
+        alive = await self.live_nodes()
         disks = {node.id: DirectoryContents() for node in alive}
         for site in assign_followers_to_nodes(
-            alive, disks, sites, (), goal=StorageNodeGoal(5), growth=scope.extra_nodes
+            alive, disks, sites, (), goal=FollowerNodeCountTarget(5), growth=scope.extra_node_request
         ):
             if site.follower not in self._system.actors:
                 start_follower(self._system, site.node)
@@ -38,7 +38,9 @@ def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
         driver = system.driver("client", "apac")
 
         async def use():
-            await driver.peers.call(REGISTRY_ACTOR_NAME, "ensure", "shop", "apac", "", "shared", seconds=60)
+            await driver.peers.call(
+                REGISTRY_ACTOR_NAME, "get_or_create_database", "shop", "apac", "", "shared", seconds=60
+            )
             database = await prepared(driver, "shop")
             await insert(database, 1)
             await asyncio.sleep(10)

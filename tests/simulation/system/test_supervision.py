@@ -22,7 +22,9 @@ ACTORS = ["primary:a", "replica:a:weur", "host:enam:0", ROUTING_ACTOR_NAME]
 def reported(monkeypatch):
     """The restarts that the registry reports."""
     found = []
-    monkeypatch.setattr(restarts, "restart_listeners", [lambda one: found.append((one.actor, one.cause))])
+    monkeypatch.setattr(
+        restarts, "actor_restart_listeners", [lambda one: found.append((one.actor, one.cause))]
+    )
     return found
 
 

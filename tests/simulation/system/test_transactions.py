@@ -12,7 +12,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.platform import machine
 from raylite.policies.errors import OutcomeUnknown, Overloaded, PartlyApplied, TransactionLost
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 from raylite.router.client.sessions import AsyncTransaction
 
 INSERT = "INSERT INTO t VALUES (?)"
@@ -34,7 +34,7 @@ def test_transaction_that_loses_its_primary_applies_nothing_and_is_retried() -> 
             tries.append(1)
             await tx.prepare(INSERT).bind(1).run()
             if len(tries) == 1:
-                system.kill(primary_name("shop"))
+                system.kill(primary_actor_name("shop"))
             await tx.prepare(INSERT).bind(2).run()
 
         with pytest.raises(TransactionLost):
@@ -60,9 +60,9 @@ def test_interrupted_commit_applies_at_most_once(dies: bool) -> None:
             commit = asyncio.create_task(tx.commit())
             await asyncio.sleep(0.00004 * number)
             if dies:
-                system.kill(primary_name("shop"))
+                system.kill(primary_actor_name("shop"))
             else:
-                process = system.actors[primary_name("shop")].process
+                process = system.actors[primary_actor_name("shop")].process
                 assert process is not None
                 system.network.reset(process)
             outcome = (await asyncio.gather(commit, return_exceptions=True))[0]

@@ -353,7 +353,7 @@ async def slow_consumers(system, db, count, seconds, **options):
     consumers = [Consumer(db.prepare(SLOW).bind(key), **options) for key in range(count)]
     for one in consumers:
         await one.reaches([0])
-    system.service(PRIMARY)._dispatcher.read_pool.try_read_on_event_loop = lambda *_: None
+    system.service(PRIMARY)._query_dispatcher.read_pool.try_read_on_event_loop = lambda *_: None
     return consumers, delay_reads(SLOW, seconds)
 
 

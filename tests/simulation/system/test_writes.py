@@ -37,7 +37,7 @@ from raylite.policies.errors import (
     StorageFull,
 )
 from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.system import primary_name
+from raylite.policies.system import primary_actor_name
 
 
 def delay_next_write(seconds: float) -> None:
@@ -45,7 +45,7 @@ def delay_next_write(seconds: float) -> None:
     finish = QueryTracer.finish_statement
 
     def late(self: QueryTracer) -> None:
-        if self.wrote:
+        if self.has_query_written:
             QueryTracer.finish_statement = finish  # type: ignore[method-assign]
             machine.current_machine.sleep(seconds)
         finish(self)
@@ -202,11 +202,11 @@ def test_constraint_violation_keeps_other_writes_grouped() -> None:
         add = database.prepare("INSERT INTO u VALUES (?)")
         await add.bind(0).run()
         for turn in range(4):
-            before = core_of(system).leader.chunk_window.end_ordinal
+            before = core_of(system).leader.chunk_window.end_chunk_ordinal
             numbers = [0, *range(100 * turn + 1, 100 * turn + 30)]
             told = await asyncio.gather(*(add.bind(one).run() for one in numbers), return_exceptions=True)
             assert [one for one, did in zip(numbers, told, strict=True) if isinstance(did, Error)] == [0]
-            assert core_of(system).leader.chunk_window.end_ordinal - before <= 3, "entries"
+            assert core_of(system).leader.chunk_window.end_chunk_ordinal - before <= 3, "entries"
 
     used(use)
 
@@ -252,7 +252,7 @@ def test_read_reveals_whether_an_interrupted_write_applied(way: str) -> None:
                 transaction = session.transaction()
                 await transaction.prepare("INSERT INTO t VALUES (7)").run()
                 write = transaction.commit
-            system.network.deaf.add(system.actors[primary_name("shop")].node.name)
+            system.network.deaf.add(system.actors[primary_actor_name("shop")].node.name)
             with pytest.raises(OutcomeUnknown):
                 await write(timeout=1.0)
             asyncio.get_running_loop().call_later(0.3, system.network.heal)

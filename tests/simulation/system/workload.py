@@ -15,7 +15,7 @@ from tests.simulation.system.system import REGIONS, Driver
 from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error, OutcomeUnknown, PartlyApplied
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.statements import AsyncStatement
@@ -274,7 +274,7 @@ async def replace_followers(
             raise Violation(f"{name} was rebuilt though a quorum had it")
         with contextlib.suppress(Error):
             follower = chance.choice(followers)
-            await driver.peers.call(primary_name(name), "replace_follower", follower, "", seconds=20.0)
+            await driver.peers.call(primary_actor_name(name), "replace_follower", follower, "", seconds=20.0)
 
 
 async def check(driver: Driver, ledger: Ledger) -> None:

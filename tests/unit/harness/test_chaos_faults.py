@@ -21,12 +21,12 @@ from tests.chaos.wrong_streams import dialling
 from tests.unit.log_model import OWNER, begin, entries, position_of
 from tests.unit.stream_world import DIALLER, LISTENER, append, run_on
 
-from raylite.actors.core.messages import Appended
+from raylite.actors.core.messages import AppendReply
 from raylite.actors.follower.journal import Journal
 from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.server import Server
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import NoReply, StorageFailed, StorageFull, Unreachable
 
 SEGMENT_BYTES = 1 << 20
@@ -48,7 +48,7 @@ def test_a_cut_stops_the_ways_that_it_names_until_it_ends(tmp_path: Path) -> Non
 
 def test_what_arrives_through_a_cut_is_held_until_it_ends_or_the_connection_breaks(tmp_path: Path) -> None:
     def agree(_connection: Connection, message: WireMessage) -> WireMessage:
-        return Appended("db", 1, 1, initial_bookmark("db"))
+        return AppendReply("db", 1, 1, empty_log_bookmark("db"))
 
     async def body() -> None:
         server = await Server.start(LISTENER, agree, "127.0.0.1")

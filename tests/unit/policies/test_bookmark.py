@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.bookmark import Bookmark, extend_log_digest, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark, extend_log_digest
 from raylite.policies.errors import BookmarkError
 
 _BOOKMARKS = st.builds(
@@ -38,7 +38,7 @@ def test_the_order_of_texts_is_the_order_of_history(a: Bookmark, b: Bookmark) ->
     assert (a.epoch, a.sequence) <= (b.epoch, b.sequence) or a > b
 
 
-_GOOD = str(initial_bookmark("db"))
+_GOOD = str(empty_log_bookmark("db"))
 
 
 @pytest.mark.parametrize(
@@ -78,15 +78,15 @@ def test_an_error_about_a_long_text_is_short() -> None:
 
 
 def test_databases_differ_from_their_first_bookmark_on() -> None:
-    one, other = initial_bookmark("one"), initial_bookmark("other")
+    one, other = empty_log_bookmark("one"), empty_log_bookmark("other")
     assert one.history != other.history
     assert one.digest != other.digest
-    assert initial_bookmark("one") == one
+    assert empty_log_bookmark("one") == one
     assert (one.epoch, one.sequence) == (0, 0)
 
 
 def test_the_digest_covers_what_came_before_and_every_byte() -> None:
-    start = initial_bookmark("db").digest
+    start = empty_log_bookmark("db").digest
     assert extend_log_digest(start, b"ab") == blake2b(start + b"ab", digest_size=12).digest()
     assert (
         len(

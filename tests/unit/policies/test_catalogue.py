@@ -40,7 +40,7 @@ def test_a_name_is_taken_once_until_it_is_deleted(database: CatalogueDatabase) -
         await catalogue.insert(SHOP)
         with pytest.raises(DatabaseExists):
             await catalogue.insert(DatabaseEntry("id2", "shop", None, "enam", (), "auto", 8))
-        await catalogue.update(SHOP, MEMBERS)
+        await catalogue.update_database(SHOP, MEMBERS)
         entry = await catalogue.get_by_name("shop")
         assert (entry.members, await catalogue.list_databases()) == (MEMBERS, [entry])
         await catalogue.delete(entry, 99)
@@ -63,8 +63,8 @@ def test_a_name_is_taken_once_until_it_is_deleted(database: CatalogueDatabase) -
 def test_update_without_members_keeps_them(database: CatalogueDatabase) -> None:
     async def case() -> None:
         await database.catalogue.insert(SHOP)
-        await database.catalogue.update(SHOP, MEMBERS)
-        await database.catalogue.update(SHOP)
+        await database.catalogue.update_database(SHOP, MEMBERS)
+        await database.catalogue.update_database(SHOP)
         assert (await database.catalogue.get_by_name("shop")).members == MEMBERS
 
     asyncio.run(case())
@@ -89,7 +89,9 @@ def test_many_databases_are_read_in_parts(
         for name in names:
             await catalogue.insert(DatabaseEntry(f"id-{name}", name, None, "enam", (), "auto", 7))
         for name in names[:4]:
-            await catalogue.update((await catalogue.get_by_name(name)).with_state(DatabaseState.ACTIVE))
+            await catalogue.update_database(
+                (await catalogue.get_by_name(name)).with_state(DatabaseState.ACTIVE)
+            )
         assert [one.name for one in await catalogue.list_databases()] == names
         assert [one.name for one in await catalogue.list_databases(awake=True)] == names[:4]
         assert await catalogue.database_ids() == [f"id-{name}" for name in names]
@@ -100,7 +102,7 @@ def test_many_databases_are_read_in_parts(
         page = await catalogue.list_page("d1", 2, pattern="d[0-6]", offset=1)
         assert [one.name for one in page] == ["d3", "d4"]
         await catalogue.delete(page[1], 1)
-        assert await catalogue.count() == await catalogue.count("d*") == len(names) - 1
-        assert await catalogue.count("d[2-9]", awake=True) == 2
+        assert await catalogue.count_databases() == await catalogue.count_databases("d*") == len(names) - 1
+        assert await catalogue.count_databases("d[2-9]", awake=True) == 2
 
     asyncio.run(case())

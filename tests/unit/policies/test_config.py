@@ -99,5 +99,5 @@ def test_running_system_accepts_only_its_own_values() -> None:
 
 def test_ranges_fit_the_fixed_limits() -> None:
     assert RANGES_BY_SETTING["result_bytes"].maximum + limits.SQL_BYTES < limits.MAX_FRAME_BYTES
-    assert RANGES_BY_SETTING["lease_seconds"].minimum > 4 * limits.HEARTBEAT_SECONDS
+    assert RANGES_BY_SETTING["lease_seconds"].minimum > 4 * limits.LEADER_HEARTBEAT_INTERVAL_SECONDS
     assert RANGES_BY_SETTING["lease_seconds"].maximum < limits.ACTOR_START_TIMEOUT_SECONDS

@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.freshness import CommitHistory, round_up_lag_seconds
+from raylite.policies.freshness import CommitTimeSamples, round_up_lag_seconds
 from raylite.policies.limits import MAX_COMMIT_HISTORY_SAMPLES
 
 
-def _trail(*samples: tuple[float, str]) -> CommitHistory:
-    trail = CommitHistory()
+def _trail(*samples: tuple[float, str]) -> CommitTimeSamples:
+    trail = CommitTimeSamples()
     for now, bookmark in samples:
         trail.record_commit(bookmark, now)
     return trail
@@ -20,7 +20,7 @@ def _trail(*samples: tuple[float, str]) -> CommitHistory:
 def test_a_replica_that_shows_what_the_primary_has_is_not_behind() -> None:
     assert _trail((0, "1"), (2, "2")).lag_ms("2", 60) == 0
     assert _trail((0, "1"), (2, "2")).lag_ms("3", 60) == 0
-    assert CommitHistory().lag_ms("1", 60) == 0
+    assert CommitTimeSamples().lag_ms("1", 60) == 0
 
 
 def test_a_replica_is_as_old_as_the_first_entry_that_it_lacks() -> None:
@@ -49,7 +49,7 @@ def test_ages_are_rounded_up_so_that_they_change_seldom(seconds: float, rounded:
 def test_an_age_is_never_too_high_and_who_is_behind_is_never_taken_for_fresh(
     pauses: list[float], data: st.DataObject
 ) -> None:
-    trail, moments, now = CommitHistory(), list[float](), 0.0
+    trail, moments, now = CommitTimeSamples(), list[float](), 0.0
     for number, pause in enumerate(pauses):
         now += pause
         moments.append(now)

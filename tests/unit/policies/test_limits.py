@@ -19,7 +19,7 @@ def test_every_bound_has_a_name_of_its_own() -> None:
 
 
 def test_a_follower_notices_silence_only_after_several_heartbeats() -> None:
-    assert limits.PEER_UNRESPONSIVE_SECONDS > 3 * limits.HEARTBEAT_SECONDS
+    assert limits.PEER_UNRESPONSIVE_SECONDS > 3 * limits.LEADER_HEARTBEAT_INTERVAL_SECONDS
 
 
 def test_a_frame_holds_the_largest_value_statement_and_result() -> None:

@@ -13,7 +13,7 @@ from raylite.policies.errors import InvalidName
 from raylite.policies.regions import (
     BASE_ROUND_TRIP_MS,
     BUILT_IN_REGIONS,
-    DEFAULT_REGIONS,
+    DEFAULT_SIMULATED_REGIONS,
     EARTH_RADIUS_KM,
     ROUND_TRIP_MS_PER_KM,
     Coordinates,
@@ -43,7 +43,7 @@ def _chord_km(a: Coordinates, b: Coordinates) -> float:
 
 def test_the_built_in_regions_are_those_of_d1() -> None:
     assert set(BUILT_IN_REGIONS) == {"wnam", "enam", "sam", "weur", "eeur", "apac", "oc", "afr", "me"}
-    assert set(DEFAULT_REGIONS) <= set(BUILT_IN_REGIONS)
+    assert set(DEFAULT_SIMULATED_REGIONS) <= set(BUILT_IN_REGIONS)
 
 
 @given(_PLACES, _PLACES)
@@ -68,7 +68,7 @@ def test_a_typical_round_trip_is_possible_and_near_what_distance_suggests(a: str
 
 
 def test_the_round_trips_of_the_default_regions_are_realistic() -> None:
-    found = [_PLAIN.round_trip_ms(a, b) for a, b in itertools.combinations(DEFAULT_REGIONS, 2)]
+    found = [_PLAIN.round_trip_ms(a, b) for a, b in itertools.combinations(DEFAULT_SIMULATED_REGIONS, 2)]
     assert found == [80.0, 200.0, 160.0]
 
 

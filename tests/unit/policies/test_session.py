@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import BookmarkError
 from raylite.policies.session import SessionState, initial_session_state
 
-_HERE, _ELSEWHERE = initial_bookmark("here").history, initial_bookmark("elsewhere").history
+_HERE, _ELSEWHERE = empty_log_bookmark("here").history, empty_log_bookmark("elsewhere").history
 _MARKS = st.builds(
     Bookmark, st.integers(0, 3), st.integers(0, 9), st.just(_HERE), st.binary(min_size=12, max_size=12)
 )
@@ -51,7 +51,7 @@ def test_a_session_can_stay_at_the_primary() -> None:
     newest, older = str(_mark(1, 5)), str(_mark(1, 4))
     session = initial_session_state("always-primary").advance_bookmark(newest)
     assert _demands(session) == (newest, True)
-    assert _demands(session.advance_bookmark(older).require_bookmark(older)) == (newest, True)
+    assert _demands(session.advance_bookmark(older).with_minimum_bookmark(older)) == (newest, True)
 
 
 @pytest.mark.parametrize("wrong", ["", "first", "FIRST-PRIMARY", "first-primary ", "0" * 50, "x" * 10_000])

@@ -29,9 +29,9 @@ from raylite.router.features.files.tables.batches import (
 )
 from raylite.router.features.files.tables.options import (
     TableLoadOptions,
-    TargetType,
+    TargetColumnType,
     column_type_option_hint,
-    quote_excerpt,
+    quote_for_message,
 )
 from raylite.router.features.files.tables.saved_index import SavedPandasIndex
 from raylite.router.features.files.tables.target import TargetTable, check_column_names
@@ -39,7 +39,7 @@ from raylite.router.features.files.tables.target import TargetTable, check_colum
 if TYPE_CHECKING:
     import pandas as pd
 
-compute: Any = (
+arrow_compute: Any = (
     pyarrow.compute
 )  # its functions are generated, and their stubs accept few of the types that they do
 
@@ -58,7 +58,7 @@ class ArrowToSqliteConverter:
     """
 
     def __init__(self, target: TargetTable, options: TableLoadOptions) -> None:
-        self._target_table, self._options = target, options
+        self._target_table, self._load_options = target, options
         self.user_notes: dict[str, str] = {}
 
     def batches_from_arrow_stream(
@@ -100,17 +100,19 @@ class ArrowToSqliteConverter:
             part = frame.iloc[start : start + step]
             columns = [part.index.get_level_values(at).to_series() for at in levels]
             columns += [column for _, column in part.items()]
-            yield {name: self._convert_series(name, one) for name, one in zip(names, columns, strict=True)}
+            yield {
+                name: self._convert_pandas_series(name, one) for name, one in zip(names, columns, strict=True)
+            }
 
     def add_user_note(self, column: str, text: str) -> None:
         """Record a warning about a column, to show to the user after the load.
 
         `text` continues a sentence that starts with the column's name.
         """
-        note = f"Column {quote_excerpt(column)} {text}"
+        note = f"Column {quote_for_message(column)} {text}"
         self.user_notes[note] = note
 
-    def _convert_series(self, name: str, series: pd.Series[Any]) -> ColumnValues:
+    def _convert_pandas_series(self, name: str, series: pd.Series[Any]) -> ColumnValues:
         if (
             series.dtype == object
         ):  # Arrow refuses a mix of types, or converts it silently; SQLite can keep it
@@ -124,7 +126,7 @@ class ArrowToSqliteConverter:
             if len(groups) > 1:
                 kinds = ValueKinds.NONE
                 for positions in groups:
-                    part = self._convert_series(name, series.iloc[positions])
+                    part = self._convert_pandas_series(name, series.iloc[positions])
                     kinds |= part.value_kinds
                     for at, value in zip(positions, part.values, strict=True):
                         values[at] = value
@@ -164,15 +166,15 @@ class ArrowToSqliteConverter:
         elif pa.types.is_dictionary(kind):
             return self._convert_by_arrow_type(name, _decode_dictionary_array(column))
         elif pa.types.is_run_end_encoded(kind):
-            return self._convert_by_arrow_type(name, compute.run_end_decode(column))
+            return self._convert_by_arrow_type(name, arrow_compute.run_end_decode(column))
         elif pa.types.is_null(kind):
             return ColumnValues(ValueKinds.NONE, [None] * len(column))
         elif pa.types.is_integer(kind) or pa.types.is_boolean(kind):
             return convert_int64_array(column.cast(pa.int64()))
         elif pa.types.is_floating(kind):
             reals = column.cast(pa.float64())
-            if compute.any(is_nan := compute.is_nan(reals)).as_py():
-                reals = compute.if_else(is_nan, None, reals)
+            if arrow_compute.any(is_nan := arrow_compute.is_nan(reals)).as_py():
+                reals = arrow_compute.if_else(is_nan, None, reals)
                 self.add_user_note(name, "has NULL in place of NaN, which SQLite cannot store.")
             return ColumnValues(ValueKinds.REAL, reals.to_pylist())
         elif kind in (pa.string(), pa.large_string(), pa.string_view()):
@@ -186,16 +188,19 @@ class ArrowToSqliteConverter:
         elif pa.types.is_duration(kind):
             self.add_user_note(name, "has durations, which were stored in seconds.")
             ticks = column.cast(pa.int64()).cast(pa.float64(), safe=False)
-            return self._convert_by_arrow_type(name, compute.divide(ticks, _TIME_UNITS_PER_SECOND[kind.unit]))
+            return self._convert_by_arrow_type(
+                name, arrow_compute.divide(ticks, _TIME_UNITS_PER_SECOND[kind.unit])
+            )
         elif pa.types.is_date(kind) or pa.types.is_time(kind) or pa.types.is_timestamp(kind):
             if (zone := getattr(kind, "tz", None)) not in (None, "UTC", "Etc/UTC", "+00:00"):
                 self.add_user_note(
-                    name, f"has times in the zone {quote_excerpt(str(zone))}, which were stored in UTC."
+                    name, f"has times in the zone {quote_for_message(str(zone))}, which were stored in UTC."
                 )
             return self._convert_by_arrow_type(name, _times_to_text(name, column))
         elif (
             _is_float32_list_type(kind)
-            and self._target_table.target_type_for_column(name, self._options) is not TargetType.TEXT
+            and self._target_table.target_type_for_column(name, self._load_options)
+            is not TargetColumnType.TEXT
         ):
             if any(one.null_count for one in leaf_arrays(column)):
                 self.add_user_note(name, "has vectors with missing elements, which were stored as NaN.")
@@ -206,11 +211,11 @@ class ArrowToSqliteConverter:
 
     def _convert_decimal_column(self, name: str, column: Any) -> ColumnValues:
         """Convert a decimal column to numbers if SQLite can keep its full precision, and otherwise to text."""
-        kind, wanted = column.type, self._target_table.target_type_for_column(name, self._options)
+        kind, wanted = column.type, self._target_table.target_type_for_column(name, self._load_options)
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
         if kind.scale == 0 and kind.precision <= _MAX_EXACT_INTEGER_DIGITS:
             return convert_int64_array(text.cast(pa.int64()))
-        if kind.precision <= _MAX_EXACT_REAL_DIGITS and wanted is not TargetType.TEXT:
+        if kind.precision <= _MAX_EXACT_REAL_DIGITS and wanted is not TargetColumnType.TEXT:
             return ColumnValues(ValueKinds.REAL, text.cast(pa.float64()).to_pylist())
         plain = [f"{Decimal(one):f}" if one and "E" in one else one for one in text.to_pylist()]
         if wanted is None:
@@ -219,10 +224,10 @@ class ArrowToSqliteConverter:
                 "has decimals that can have more digits than SQLite's numbers, so they were stored as text. "
                 f"To store numbers, pass {column_type_option_hint(name, 'REAL' if kind.scale > 0 else 'INTEGER')}.",
             )
-        elif self._options.decimal == "," and wanted in (
-            TargetType.INTEGER,
-            TargetType.REAL,
-            TargetType.NUMERIC,
+        elif self._load_options.decimal == "," and wanted in (
+            TargetColumnType.INTEGER,
+            TargetColumnType.REAL,
+            TargetColumnType.NUMERIC,
         ):
             plain = [one and one.replace(".", ",") for one in plain]  # as the column's converter will read it
         return ColumnValues(ValueKinds.TEXT, plain)
@@ -233,7 +238,11 @@ class ArrowToSqliteConverter:
         except (TypeError, UnicodeError, RecursionError) as error:
             raise _unconvertible_column_error(name, error) from error
         first = next((one for one in texts if one not in (None, "[]")), None)
-        if first and self._target_table.target_type_for_column(name, self._options) is not TargetType.VECTOR:
+        if (
+            first
+            and self._target_table.target_type_for_column(name, self._load_options)
+            is not TargetColumnType.VECTOR
+        ):
             if _JSON_NUMBER_ARRAY_PATTERN.fullmatch(first) and "." in first:
                 self.add_user_note(
                     name,
@@ -304,7 +313,7 @@ def _float32_array_to_blob(elements: Any) -> bytes | None:
 def convert_int64_array(column: Any) -> ColumnValues:
     """Convert an Arrow array of 64-bit integers to a column of SQLite values."""
     is_large = any(
-        abs(one or 0) > MAX_INTEGER_EXACT_AS_REAL for one in compute.min_max(column).as_py().values()
+        abs(one or 0) > MAX_INTEGER_EXACT_AS_REAL for one in arrow_compute.min_max(column).as_py().values()
     )
     return ColumnValues(
         ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER if is_large else ValueKinds.INTEGER, column.to_pylist()
@@ -317,14 +326,16 @@ def _times_to_text(name: str, column: Any) -> Any:
     if has_zone:
         column = column.cast(pa.timestamp(column.type.unit))
     text = normalize_time_text(name, column.cast(pa.string()))
-    return compute.binary_join_element_wise(text, "+00:00", "") if has_zone else text
+    return arrow_compute.binary_join_element_wise(text, "+00:00", "") if has_zone else text
 
 
 def normalize_time_text(name: str, times: Any) -> Any:
     """Strip trailing zeros from times that Arrow formatted as text. Raise `ParameterError` if one is out of range."""
-    if compute.any(compute.starts_with(times, "<")).as_py():  # Arrow writes a message in place of the date
+    if arrow_compute.any(
+        arrow_compute.starts_with(times, "<")
+    ).as_py():  # Arrow writes a message in place of the date
         raise _unconvertible_column_error(name, "a date or time is out of range")
-    return compute.replace_substring_regex(times, _TRAILING_ZEROS_PATTERN, r"\1")
+    return arrow_compute.replace_substring_regex(times, _TRAILING_ZEROS_PATTERN, r"\1")
 
 
 def _to_json_compatible(value: Any) -> object:
@@ -340,6 +351,6 @@ _JSON_ENCODER: Final = msgspec.json.Encoder(enc_hook=_to_json_compatible, decima
 
 def _unconvertible_column_error(name: str, reason: object) -> ParameterError:
     return ParameterError(
-        f"column {quote_excerpt(name)} cannot be stored in SQLite: {quote_excerpt(str(reason))}",
+        f"column {quote_for_message(name)} cannot be stored in SQLite: {quote_for_message(str(reason))}",
         "Convert the column to 64-bit integers, floats, text or bytes first.",
     )

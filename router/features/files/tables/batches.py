@@ -16,8 +16,8 @@ from raylite.router.features.files.tables.conversion import ColumnConverter
 from raylite.router.features.files.tables.options import (
     DECLARED_TYPE_BY_TYPE_OPTION,
     TableLoadOptions,
-    TargetType,
-    quote_excerpt,
+    TargetColumnType,
+    quote_for_message,
 )
 from raylite.router.features.files.tables.target import TargetTable, check_column_names, format_name_list
 
@@ -57,12 +57,12 @@ _COLUMN_TYPE_BY_VALUE_KINDS: Final = {
     ValueKinds.BLOB: ColumnType.BLOB,
 }
 _VALUE_KINDS_NEEDING_NO_CONVERSION: Final = {
-    TargetType.INTEGER: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER,
-    TargetType.REAL: ValueKinds.INTEGER | ValueKinds.REAL,
-    TargetType.NUMERIC: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER | ValueKinds.REAL,
-    TargetType.TEXT: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER | ValueKinds.TEXT,
-    TargetType.BLOB: ValueKinds.BLOB,
-    TargetType.OTHER: ~ValueKinds.TEXT,
+    TargetColumnType.INTEGER: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER,
+    TargetColumnType.REAL: ValueKinds.INTEGER | ValueKinds.REAL,
+    TargetColumnType.NUMERIC: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER | ValueKinds.REAL,
+    TargetColumnType.TEXT: ValueKinds.INTEGER | ValueKinds.LARGE_INTEGER | ValueKinds.TEXT,
+    TargetColumnType.BLOB: ValueKinds.BLOB,
+    TargetColumnType.OTHER: ~ValueKinds.TEXT,
 }
 """For each target column type, the kinds of values that SQLite stores correctly without a `ColumnConverter`."""
 _VALUE_KIND_BY_PYTHON_TYPE: Final = {
@@ -112,14 +112,14 @@ class RowEncoder:
     """Converts batches of source rows to the target table's column types, and encodes them as chunks to upload.
 
     Attributes:
-        rows: The number of rows so far.
+        encoded_row_count: The number of rows so far.
         value_kinds_by_column: The kinds of values in each column so far.
     """
 
     def __init__(self, target: TargetTable, options: TableLoadOptions | None = None) -> None:
-        self.target_table, self._options = target, options or TableLoadOptions()
-        self._converters: dict[str, ColumnConverter | None] = {}
-        self.rows = 0
+        self.target_table, self._load_options = target, options or TableLoadOptions()
+        self._converters_by_column: dict[str, ColumnConverter | None] = {}
+        self.encoded_row_count = 0
         self.value_kinds_by_column: dict[str, ValueKinds] = {}
         self._columns_with_nul_characters: set[str] = set()
 
@@ -129,14 +129,15 @@ class RowEncoder:
 
         Each key names a column and a kind of problem, so that the same problem is reported only once.
         """
-        converters = [one for one in self._converters.values() if one]
+        converters = [one for one in self._converters_by_column.values() if one]
         notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.user_notes.items()}
         for name, kinds in self.value_kinds_by_column.items():
             if ValueKinds.TEXT in kinds and kinds & (ValueKinds.INTEGER | ValueKinds.REAL):
-                notes[f"{name} mixed"] = f"Column {quote_excerpt(name)} has both numbers and text."
+                notes[f"{name} mixed"] = f"Column {quote_for_message(name)} has both numbers and text."
             if name in self._columns_with_nul_characters:
                 notes[f"{name} NUL"] = (
-                    f"Column {quote_excerpt(name)} has text with a NUL character, where SQLite's text functions stop."
+                    f"Column {quote_for_message(name)} has text with a NUL character, "
+                    "where SQLite's text functions stop."
                 )
         return notes
 
@@ -153,7 +154,7 @@ class RowEncoder:
         taken = {name: column for name, column in batch.items() if self.target_table.should_load_column(name)}
         if batch and not taken:
             raise ParameterError(
-                f"the source has only generated columns of {quote_excerpt(self.target_table.table_name)}"
+                f"the source has only generated columns of {quote_for_message(self.target_table.table_name)}"
             )
         values: list[Value] = [None] * sum(len(column.values) for column in taken.values())
         absent: list[int] = []
@@ -177,40 +178,41 @@ class RowEncoder:
         """
         if not self.value_kinds_by_column and not self.target_table.columns:
             raise ParameterError(
-                f"cannot create table {quote_excerpt(self.target_table.table_name)}, because the source has no columns",
+                f"cannot create table {quote_for_message(self.target_table.table_name)}, "
+                "because the source has no columns",
                 "Create the table first if the source can be empty.",
             )
         known = {*map(casefold_identifier, self.value_kinds_by_column), *self.target_table.columns}
-        for name in self._options.types:
+        for name in self._load_options.types:
             if casefold_identifier(name) not in known:
                 raise ParameterError(
-                    f"a type was given for {quote_excerpt(name)}, "
+                    f"a type was given for {quote_for_message(name)}, "
                     f"but the source's columns are {format_name_list([*self.value_kinds_by_column])}"
                 )
         return {
             name: DECLARED_TYPE_BY_TYPE_OPTION[chosen]
-            if (chosen := self._options.requested_column_type(name))
+            if (chosen := self._load_options.requested_column_type(name))
             else kinds.column_type
             for name, kinds in self.value_kinds_by_column.items()
             if self.target_table.should_load_column(name)
         }
 
     def _convert_column(self, name: str, column: ColumnValues) -> ColumnValues:
-        if name not in self._converters:
+        if name not in self._converters_by_column:
             check_column_names([name])
             wanted = (
-                self.target_table.target_type_for_column(name, self._options)
+                self.target_table.target_type_for_column(name, self._load_options)
                 if self.target_table.should_load_column(name)
                 else None
             )
-            self._converters[name] = ColumnConverter(name, wanted) if wanted else None
-        converter = self._converters[name]
+            self._converters_by_column[name] = ColumnConverter(name, wanted) if wanted else None
+        converter = self._converters_by_column[name]
         if converter is None or column.value_kinds in _VALUE_KINDS_NEEDING_NO_CONVERSION.get(
             converter.target_type, ValueKinds.NONE
         ):
             return column
-        decimal = column.decimal_separator or self._options.decimal
-        values = converter.convert(column.values, self.rows + 1, decimal)
+        decimal = column.decimal_separator or self._load_options.decimal
+        values = converter.convert(column.values, self.encoded_row_count + 1, decimal)
         return (
             column
             if values is column.values
@@ -224,23 +226,27 @@ class RowEncoder:
     def _encode_chunks(
         self, columns: tuple[str, ...], values: list[Value], absent: list[int]
     ) -> Iterator[bytes]:
-        rows = len(values) // len(columns)
+        encoded_row_count = len(values) // len(columns)
         try:
             encoded: bytes | None = msgspec.msgpack.encode(RowChunk(columns, values, absent))
         except UnicodeEncodeError:
             encoded = None  # the halves find the row
-        if rows > 1 and (encoded is None or len(encoded) > _MAX_ENCODED_CHUNK_BYTES):
+        if encoded_row_count > 1 and (encoded is None or len(encoded) > _MAX_ENCODED_CHUNK_BYTES):
             del encoded
-            middle = rows // 2 * len(columns)
+            middle = encoded_row_count // 2 * len(columns)
             yield from self._encode_chunks(columns, values[:middle], [at for at in absent if at < middle])
             yield from self._encode_chunks(
                 columns, values[middle:], [at - middle for at in absent if at >= middle]
             )
             return
         if encoded is None:
-            raise ParameterError(f"row {self.rows + 1} has text with half of a Unicode surrogate pair")
+            raise ParameterError(
+                f"row {self.encoded_row_count + 1} has text with half of a Unicode surrogate pair"
+            )
         if len(encoded) > limits.VALUE_BYTES:
             advice = "Store large values outside the database."
-            raise LimitExceeded(f"row {self.rows + 1}", len(encoded), limits.VALUE_BYTES, "bytes", advice)
-        self.rows += rows
+            raise LimitExceeded(
+                f"row {self.encoded_row_count + 1}", len(encoded), limits.VALUE_BYTES, "bytes", advice
+            )
+        self.encoded_row_count += encoded_row_count
         yield encoded

@@ -20,16 +20,20 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.query import Value
 from raylite.router.features.files.tables import notation
 from raylite.router.features.files.tables.notes import non_iso_date_warning
-from raylite.router.features.files.tables.options import TargetType, column_type_option_hint, quote_excerpt
+from raylite.router.features.files.tables.options import (
+    TargetColumnType,
+    column_type_option_hint,
+    quote_for_message,
+)
 
-_BOOLEAN_WORDS: Final = {
+_INTEGER_BY_BOOLEAN_WORD: Final = {
     **dict.fromkeys(("1", "1.0", "true", "t", "yes", "y", "on"), 1),
     **dict.fromkeys(("0", "0.0", "false", "f", "no", "n", "off"), 0),
 }
 _BOOLEAN_BY_COMMON_SPELLING: Final[dict[Value, int | None]] = {
     **{
         spell(word): truth
-        for word, truth in _BOOLEAN_WORDS.items()
+        for word, truth in _INTEGER_BY_BOOLEAN_WORD.items()
         for spell in (str.lower, str.title, str.upper)
     },
     None: None,
@@ -39,9 +43,9 @@ _BOOLEAN_BY_COMMON_SPELLING: Final[dict[Value, int | None]] = {
 """Maps the common inputs for a BOOLEAN column to 1, 0 or NULL, so that they need no parsing."""
 _MISSING_VALUE_MARKER_PATTERN: Final = re.compile(notation.NULL_MARKER_PATTERN)
 _NUMBER_PATTERN_BY_DECIMAL_SEPARATOR: Final = {
-    None: re.compile(notation.number_pattern(".", grouped=False), re.ASCII),
-    ".": re.compile(notation.number_pattern("."), re.ASCII),
-    ",": re.compile(notation.number_pattern(","), re.ASCII),
+    None: re.compile(notation.build_number_pattern(".", grouped=False), re.ASCII),
+    ".": re.compile(notation.build_number_pattern("."), re.ASCII),
+    ",": re.compile(notation.build_number_pattern(","), re.ASCII),
 }
 _STR_TRANSLATION_BY_DECIMAL_MARK: Final = {
     ".": str.maketrans("", "", f",{notation.THOUSANDS_SEPARATORS}"),
@@ -51,7 +55,7 @@ _LEADING_ZERO_PATTERN: Final = re.compile(r"[-+]?0\d")
 _SQLITE_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*", re.ASCII)
 """Matches the text that SQLite converts to a number in a column with NUMERIC affinity."""
 _INT64_EXCLUSIVE_MAX: Final = 1 << 63
-_INT64_DIGITS: Final = 19
+_MAX_INT64_DIGITS: Final = 19
 _decode_json_float_list: Final = msgspec.json.Decoder(list[float]).decode
 
 
@@ -66,7 +70,7 @@ class ColumnConverter:
         user_notes: Warnings about values that were changed or stored with another type, one for each kind of problem.
     """
 
-    def __init__(self, name: str, wanted: TargetType) -> None:
+    def __init__(self, name: str, wanted: TargetColumnType) -> None:
         self.name, self.target_type = name, wanted
         self._decimal_separator: str | None = None
         self.user_notes: dict[str, str] = {}
@@ -79,10 +83,10 @@ class ColumnConverter:
         separator of numbers that are given as text. None means a point, with no thousands separators.
         """
         self._decimal_separator = decimal
-        if self.target_type is TargetType.OTHER:  # SQLite does this conversion
+        if self.target_type is TargetColumnType.OTHER:  # SQLite does this conversion
             self._warn_about_dates_and_numeric_text(values)
             return values
-        if self.target_type is TargetType.BOOLEAN and _BOOLEAN_BY_COMMON_SPELLING.keys() >= set(values):
+        if self.target_type is TargetColumnType.BOOLEAN and _BOOLEAN_BY_COMMON_SPELLING.keys() >= set(values):
             return [_BOOLEAN_BY_COMMON_SPELLING[one] for one in values]
         convert, converted = _CONVERTER_BY_TARGET_TYPE[self.target_type], list[Value]()
         for value in values:
@@ -121,7 +125,7 @@ class ColumnConverter:
     def _to_boolean(self, value: float | str | bytes) -> Value:
         if isinstance(value, str):
             if (
-                truth := _BOOLEAN_WORDS.get(value.strip().lower())
+                truth := _INTEGER_BY_BOOLEAN_WORD.get(value.strip().lower())
             ) is not None or self._is_missing_value_marker(value):
                 return truth
         elif not isinstance(value, bytes) and value in (0, 1):
@@ -196,7 +200,7 @@ class ColumnConverter:
             self._add_user_note("is numeric, so numbers such as {} lost their leading zeros.", value)
         if self._decimal_separator:
             text = text.translate(_STR_TRANSLATION_BY_DECIMAL_MARK[self._decimal_separator])
-        return int(text) if len(text) < _INT64_DIGITS and text.isdigit() else Decimal(text)
+        return int(text) if len(text) < _MAX_INT64_DIGITS and text.isdigit() else Decimal(text)
 
     def _round_to_real(self, number: float | Decimal, value: Value) -> float:
         real = float(number)
@@ -221,27 +225,27 @@ class ColumnConverter:
     def _add_user_note(self, template: str, value: Value) -> None:
         if template not in self.user_notes:
             self.user_notes[template] = (
-                f"Column {quote_excerpt(self.name)} {template.format(_format_value_for_message(value))}"
+                f"Column {quote_for_message(self.name)} {template.format(_format_value_for_message(value))}"
             )
 
 
 _CONVERTER_BY_TARGET_TYPE: Final[
-    dict[TargetType, Callable[[ColumnConverter, float | str | bytes], Value]]
+    dict[TargetColumnType, Callable[[ColumnConverter, float | str | bytes], Value]]
 ] = {
-    TargetType.INTEGER: ColumnConverter._to_integer,
-    TargetType.REAL: ColumnConverter._to_real,
-    TargetType.NUMERIC: ColumnConverter._to_numeric,
-    TargetType.BOOLEAN: ColumnConverter._to_boolean,
-    TargetType.TEXT: ColumnConverter._to_text,
-    TargetType.BLOB: ColumnConverter._to_blob,
-    TargetType.VECTOR: ColumnConverter._to_float32_vector_blob,
+    TargetColumnType.INTEGER: ColumnConverter._to_integer,
+    TargetColumnType.REAL: ColumnConverter._to_real,
+    TargetColumnType.NUMERIC: ColumnConverter._to_numeric,
+    TargetColumnType.BOOLEAN: ColumnConverter._to_boolean,
+    TargetColumnType.TEXT: ColumnConverter._to_text,
+    TargetColumnType.BLOB: ColumnConverter._to_blob,
+    TargetColumnType.VECTOR: ColumnConverter._to_float32_vector_blob,
 }
 
 
-def type_mismatch_error(name: str, wanted: TargetType, found: str, advice: str = "") -> ParameterError:
+def type_mismatch_error(name: str, wanted: TargetColumnType, found: str, advice: str = "") -> ParameterError:
     """Return the error for a value that does not fit its column. `found` names the row, the value and the reason."""
     return ParameterError(
-        f"column {quote_excerpt(name)} is {wanted}, but {found}",
+        f"column {quote_for_message(name)} is {wanted}, but {found}",
         advice
         or f"Correct the value, or load the column as text with {column_type_option_hint(name, 'TEXT')}.",
     )
@@ -250,7 +254,7 @@ def type_mismatch_error(name: str, wanted: TargetType, found: str, advice: str =
 def rounding_warning_text(name: str, number: str) -> str:
     """Return the warning that a column has numbers with more digits than a REAL can keep."""
     return (
-        f"Column {quote_excerpt(name)} has numbers such as {quote_excerpt(number)}, "
+        f"Column {quote_for_message(name)} has numbers such as {quote_for_message(number)}, "
         "which were rounded to a REAL of about 16 digits. "
         f"To keep all digits, use a TEXT column, which {column_type_option_hint(name, 'TEXT')} creates."
     )
@@ -267,11 +271,11 @@ def _parse_json_number_array(text: str) -> list[float]:
 def _text_round_trips_as_number(text: str) -> bool:
     """Return whether numeric text stays the same when SQLite converts it to a number and it is printed again."""
     if text.removeprefix("-").isdigit():
-        return len(text) < _INT64_DIGITS and str(int(text)) == text
+        return len(text) < _MAX_INT64_DIGITS and str(int(text)) == text
     return repr(float(text)) == text
 
 
 def _format_value_for_message(value: Value) -> str:
     if isinstance(value, bytes):
         return f"X'{value[:16].hex()}'" + "..." * (len(value) > 16)
-    return quote_excerpt(value) if isinstance(value, str) else repr(value)
+    return quote_for_message(value) if isinstance(value, str) else repr(value)

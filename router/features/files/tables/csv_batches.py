@@ -12,11 +12,11 @@ from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables import csv_header, csv_layout
 from raylite.router.features.files.tables.batches import ColumnBatch
-from raylite.router.features.files.tables.csv_cells import CellReader, LineReader
+from raylite.router.features.files.tables.csv_cells import CsvCellReader, LineReader
 from raylite.router.features.files.tables.csv_layout import CsvLayout
 from raylite.router.features.files.tables.csv_separators import choose_number_formats
 from raylite.router.features.files.tables.csv_types import ColumnProfile
-from raylite.router.features.files.tables.options import TableLoadOptions, TargetType, quote_excerpt
+from raylite.router.features.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
 from raylite.router.features.files.tables.target import (
     TargetTable,
     check_column_count,
@@ -27,7 +27,7 @@ from raylite.router.features.files.tables.text_files import TextFile
 from raylite.router.features.files.transfer.common import Step
 
 
-class CsvSource:
+class CsvBatchReader:
     """Reads one CSV or TSV file as batches of rows.
 
     Messages that tell the user what was assumed about the file are appended to `notes`.
@@ -36,7 +36,7 @@ class CsvSource:
     def __init__(
         self, file: TextFile, target: TargetTable, options: TableLoadOptions, notes: list[str]
     ) -> None:
-        self._file, self._target_table, self._options, self._user_notes = file, target, options, notes
+        self._file, self._target_table, self._load_options, self._user_notes = file, target, options, notes
 
     def read_batches(
         self, usual_delimiter: str, scratch: Path, report: Callable[[Step], None]
@@ -48,19 +48,20 @@ class CsvSource:
         """
         layout = self._detect_layout(usual_delimiter)
         with self._file.open() as text:
-            reader = CellReader(LineReader(text, self._file.name), layout)
-            if self._options.header:
-                names = self._column_names(reader.read_header(), layout)
+            reader = CsvCellReader(LineReader(text, self._file.display_name), layout)
+            if self._load_options.header:
+                names = self._column_names_from_header(reader.read_header(), layout)
             else:
                 names = csv_header.names_for_headerless_file(
-                    layout.column_count, self._target_table, self._file.name
+                    layout.column_count, self._target_table, self._file.display_name
                 )
             check_column_names(names)
             columns = [
-                ColumnProfile(name, self._target_column_type(name), self._options.decimal) for name in names
+                ColumnProfile(name, self._target_column_type(name), self._load_options.decimal)
+                for name in names
             ]
             last_row = _profile_columns_and_spool_cells(reader, columns, scratch, self._file.report_progress)
-        self._user_notes += choose_number_formats(columns, layout.delimiter, self._options.decimal)
+        self._user_notes += choose_number_formats(columns, layout.delimiter, self._load_options.decimal)
         if quoted := [names[at] for at in sorted(reader.quoted_column_indexes)]:
             line = reader.first_multiline_row_line_number
             joined = f", and they join line {line} with the next" if line else ""
@@ -82,17 +83,19 @@ class CsvSource:
         scratch.unlink()
 
     def _detect_layout(self, usual_delimiter: str) -> CsvLayout:
-        skipped = self._options.skip_lines or 0
+        skipped = self._load_options.skip_lines or 0
         with self._file.open() as text:
-            lines = LineReader(text, self._file.name)
+            lines = LineReader(text, self._file.display_name)
             lines.skip_lines(skipped)
             sample = lines.read_sample_lines()
-        if self._options.skip_lines is None and self._options.delimiter is None:
-            csv_header.reject_pretty_printed_table(sample, self._file.name)
-        layout = csv_layout.detect_layout(sample, skipped, self._options, usual_delimiter, self._target_table)
+        if self._load_options.skip_lines is None and self._load_options.delimiter is None:
+            csv_header.reject_pretty_printed_table(sample, self._file.display_name)
+        layout = csv_layout.detect_layout(
+            sample, skipped, self._load_options, usual_delimiter, self._target_table
+        )
         if not layout.column_count:
             raise ParameterError(
-                f"there is nothing to load, because {self._file.name} has no header or rows"
+                f"there is nothing to load, because {self._file.display_name} has no header or rows"
                 + (f" after line {skipped}" if skipped else "")
             )
         check_column_count(layout.column_count)
@@ -105,26 +108,26 @@ class CsvSource:
         if title := "".join(sample[: layout.preamble_line_count - skipped]).strip():
             self._user_notes.append(
                 f"The table starts in line {layout.preamble_line_count + 1}. The text "
-                f"above it was skipped: {quote_excerpt(title)}."
+                f"above it was skipped: {quote_for_message(title)}."
             )
         return layout
 
-    def _column_names(self, header: Sequence[str], layout: CsvLayout) -> list[str]:
+    def _column_names_from_header(self, header: Sequence[str], layout: CsvLayout) -> list[str]:
         """Return a distinct name for each column."""
-        if self._options.skip_lines is None and not self._target_table.column(header[0].strip()):
-            self._user_notes += csv_header.check_header_is_not_data(layout, self._file.name)
-        return csv_header.column_names(header, self._target_table, self._user_notes)
+        if self._load_options.skip_lines is None and not self._target_table.column(header[0].strip()):
+            self._user_notes += csv_header.check_header_is_not_data(layout, self._file.display_name)
+        return csv_header.column_names_from_header(header, self._target_table, self._user_notes)
 
-    def _target_column_type(self, name: str) -> TargetType | None:
+    def _target_column_type(self, name: str) -> TargetColumnType | None:
         return (
-            self._target_table.target_type_for_column(name, self._options)
+            self._target_table.target_type_for_column(name, self._load_options)
             if self._target_table.should_load_column(name)
-            else TargetType.TEXT
+            else TargetColumnType.TEXT
         )
 
 
 def _profile_columns_and_spool_cells(
-    reader: CellReader, columns: Sequence[ColumnProfile], path: Path, report: Callable[[], None]
+    reader: CsvCellReader, columns: Sequence[ColumnProfile], path: Path, report: Callable[[], None]
 ) -> list[str]:
     """Pass every cell to its `ColumnProfile`, and store the cells in a temporary file. Return the last row."""
     schema = pa.schema([(str(at), pa.string()) for at in range(len(columns))])

@@ -14,7 +14,7 @@ import pyarrow.csv
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.tables.csv_layout import CsvError, CsvLayout
-from raylite.router.features.files.tables.options import quote_excerpt
+from raylite.router.features.files.tables.options import quote_for_message
 from raylite.router.features.files.tables.text_files import check_empty_row_limit
 
 _LAYOUT_DETECTION_CHARACTERS: Final = 64 << 10
@@ -37,10 +37,10 @@ The rest is read in blocks.
 
 
 class LineReader:
-    """Reads a text file by single lines or by blocks of lines. `name` is the file's name in error messages."""
+    """Reads a text file by single lines or by blocks of lines. `file_name` is the file's name in error messages."""
 
-    def __init__(self, text: TextIO, name: str) -> None:
-        self._text_stream, self.name = text, name
+    def __init__(self, text: TextIO, file_name: str) -> None:
+        self._text_stream, self.file_name = text, file_name
         self._pushback_buffer = io.StringIO(newline="")
 
     def skip_lines(self, count: int) -> None:
@@ -77,11 +77,13 @@ class LineReader:
         line = self._pushback_buffer.readline() or self._text_stream.readline(limits.ROW_BYTES + 1)
         if len(line) > limits.ROW_BYTES:
             advice = "Check that the file is a CSV file."
-            raise LimitExceeded(f"a line of {self.name}", len(line), limits.ROW_BYTES, "characters", advice)
+            raise LimitExceeded(
+                f"a line of {self.file_name}", len(line), limits.ROW_BYTES, "characters", advice
+            )
         return line
 
 
-class CellReader:
+class CsvCellReader:
     """Parses a CSV file into its header and then blocks of text cells.
 
     Attributes:
@@ -92,14 +94,14 @@ class CellReader:
     """
 
     def __init__(self, lines: LineReader, layout: CsvLayout) -> None:
-        self._line_reader, self._layout = lines, layout
+        self._line_reader, self._csv_layout = lines, layout
         self._lines_consumed = layout.preamble_line_count
         self._is_every_field_quoted = False
         self._parses_quotes, self._tracks_quoted_columns = (
             layout.uses_quotes is not False,
             layout.uses_quotes is None,
         )
-        self.empty_row_count = self.first_multiline_row_line_number = self._row_count = 0
+        self.empty_row_count = self.first_multiline_row_line_number = self._parsed_row_count = 0
         self.quoted_column_indexes: set[int] = set()
         delimiter = re.escape(layout.delimiter)
         self._empty_row_pattern = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
@@ -110,15 +112,15 @@ class CellReader:
         """Read the names of the columns."""
         for cells, text, _ in self._parse_lines([self._line_reader.next_line()]):
             quoted = self._find_quoted_cells(cells, text)
-            self._is_every_field_quoted = all(quoted[: self._layout.column_count])
+            self._is_every_field_quoted = all(quoted[: self._csv_layout.column_count])
             self._tracks_quoted_columns = self._tracks_quoted_columns and not any(quoted)
-            return cells[: self._layout.column_count]
+            return cells[: self._csv_layout.column_count]
         return []
 
     def read_row_blocks(self) -> Iterator[list[Any]]:
         """Yield the CSV file's rows in blocks. A block has one Arrow array of text for each column."""
         while block := self._line_reader.next_block_of_lines(
-            _READ_BLOCK_CHARACTERS * (1 + self._layout.column_count // _COLUMNS_PER_READ_SIZE_INCREASE)
+            _READ_BLOCK_CHARACTERS * (1 + self._csv_layout.column_count // _COLUMNS_PER_READ_SIZE_INCREASE)
         ):
             columns = [] if self._skip_block_of_empty_rows(block) else self._parse_with_arrow(block)
             if columns is None:
@@ -129,9 +131,9 @@ class CellReader:
                 ]
                 columns = [pa.array(column, pa.string()) for column in zip(*rows, strict=True)]
             if columns:
-                self._row_count += len(columns[0])
+                self._parsed_row_count += len(columns[0])
                 yield columns
-            check_empty_row_limit(self._line_reader.name, self.empty_row_count, self._row_count)
+            check_empty_row_limit(self._line_reader.file_name, self.empty_row_count, self._parsed_row_count)
 
     def _skip_block_of_empty_rows(self, block: str) -> bool:
         """Return whether a block has only empty rows. If so, add them to the count of skipped rows."""
@@ -153,19 +155,19 @@ class CellReader:
         if (
             (self._parses_quotes and '"' in block)
             or block[0] == "\ufeff"
-            or self._layout.has_space_after_delimiter
+            or self._csv_layout.has_space_after_delimiter
         ):
             return None
         if "\r" in block:
             block = block.replace("\r\n", "\n").replace("\r", "\n")
         if self._empty_row_pattern.search(f"\n{block}" if block[-1] == "\n" else f"\n{block}\n"):
             return None
-        data, names = block.encode(), [str(at) for at in range(self._layout.column_count)]
+        data, names = block.encode(), [str(at) for at in range(self._csv_layout.column_count)]
         try:
             table = pyarrow.csv.read_csv(
                 cast("BinaryIO", pa.BufferReader(data)),
                 pyarrow.csv.ReadOptions(use_threads=False, block_size=len(data) + 1, column_names=names),
-                pyarrow.csv.ParseOptions(delimiter=self._layout.delimiter, quote_char=False),
+                pyarrow.csv.ParseOptions(delimiter=self._csv_layout.delimiter, quote_char=False),
                 pyarrow.csv.ConvertOptions(
                     column_types=dict.fromkeys(names, pa.string()), null_values=[""], strings_can_be_null=True
                 ),
@@ -194,7 +196,7 @@ class CellReader:
                 lines.append(more)
                 yield more
 
-        reader: Any = self._layout.create_reader(continued())
+        reader: Any = self._csv_layout.create_reader(continued())
         start = 0
         while start < len(lines):
             line = self._lines_consumed + 1
@@ -206,8 +208,8 @@ class CellReader:
                 is_closed = "expected after" in str(error)
                 problem = "has text after its closing quote" if is_closed else "is never closed"
                 raise ParameterError(
-                    f"a quoted field in line {line} of {self._line_reader.name} "
-                    f"{problem}: {quote_excerpt(lines[start])}",
+                    f"a quoted field in line {line} of {self._line_reader.file_name} "
+                    f"{problem}: {quote_for_message(lines[start])}",
                     _QUOTING_ERROR_ADVICE
                     if is_closed
                     else f"Check that the file is complete. {_QUOTING_ERROR_ADVICE}",
@@ -225,7 +227,7 @@ class CellReader:
 
     def _row_too_long_error(self, size: int, limit: int) -> LimitExceeded:
         return LimitExceeded(
-            f"the row that starts in line {self._lines_consumed + 1} of {self._line_reader.name}",
+            f"the row that starts in line {self._lines_consumed + 1} of {self._line_reader.file_name}",
             size,
             limit,
             "characters",
@@ -237,7 +239,7 @@ class CellReader:
 
         Raise `ParameterError` if the row has too few fields, or extra fields that are not blank.
         """
-        width = self._layout.column_count
+        width = self._csv_layout.column_count
         has_quotes = self._parses_quotes and '"' in text
         has_empty_text = has_quotes and '""' in text and "" in cells and not self._is_every_field_quoted
         if (
@@ -249,10 +251,11 @@ class CellReader:
             return None
         if len(cells) != width and (len(cells) < width or any(map(str.strip, cells[width:]))):
             raise ParameterError(
-                f"line {line} of {self._line_reader.name} has {len(cells)} {'field' if len(cells) == 1 else 'fields'} "
-                f"separated by {self._layout.delimiter!r}, but line "
-                f"{self._layout.preamble_line_count + 1} has {width}: "
-                f"{quote_excerpt(text.rstrip())}",
+                f"line {line} of {self._line_reader.file_name} "
+                f"has {len(cells)} {'field' if len(cells) == 1 else 'fields'} "
+                f"separated by {self._csv_layout.delimiter!r}, but line "
+                f"{self._csv_layout.preamble_line_count + 1} has {width}: "
+                f"{quote_for_message(text.rstrip())}",
                 "Correct or remove that line. If the header or the delimiter is wrong, "
                 "set `skip_lines=` or `delimiter=` (`--skip-lines`, `--delimiter`).",
             )
@@ -268,7 +271,7 @@ class CellReader:
         """Return for each cell of a row whether it was quoted, which Python's CSV parser does not report."""
         found, at = [], 0
         for cell in cells:
-            while self._layout.has_space_after_delimiter and text.startswith(" ", at):
+            while self._csv_layout.has_space_after_delimiter and text.startswith(" ", at):
                 at += 1
             found.append(self._parses_quotes and text.startswith('"', at))
             at += len(cell) + (cell.count('"') + 2 if found[-1] else 0) + 1

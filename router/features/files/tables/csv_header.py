@@ -13,7 +13,7 @@ from typing import Final
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import casefold_identifier
 from raylite.router.features.files.tables.csv_layout import CsvLayout, is_number
-from raylite.router.features.files.tables.options import quote_excerpt
+from raylite.router.features.files.tables.options import quote_for_message
 from raylite.router.features.files.tables.target import TargetTable
 
 _DECIMAL_NUMBER_PATTERN: Final = re.compile(r"-?\d+[.,]\d+")
@@ -43,7 +43,7 @@ def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
     alike = [
         name for name, cells in zip(header, columns, strict=True) if _header_cell_looks_like_data(name, cells)
     ]
-    line, text = layout.preamble_line_count + 1, quote_excerpt(layout.delimiter.join(header))
+    line, text = layout.preamble_line_count + 1, quote_for_message(layout.delimiter.join(header))
     if (
         is_number(header[0])
         or any(map(_DECIMAL_NUMBER_PATTERN.fullmatch, header))
@@ -58,13 +58,13 @@ def check_header_is_not_data(layout: CsvLayout, file: str) -> list[str]:
         return [f"Row {rows.index(header) + 1} repeats the header, and was loaded like any row."]
     if doubtful := alike or [name for name, cells in zip(header, columns, strict=True) if name in cells]:
         return [
-            f"Line {line} was read as the header, although {quote_excerpt(doubtful[0])} "
+            f"Line {line} was read as the header, although {quote_for_message(doubtful[0])} "
             f"looks like a value. {_NO_HEADER_ADVICE}"
         ]
     return []
 
 
-def column_names(header: Sequence[str], target: TargetTable, notes: list[str]) -> list[str]:
+def column_names_from_header(header: Sequence[str], target: TargetTable, notes: list[str]) -> list[str]:
     """Return a distinct name for each column of a header. A message about each generated name is added to `notes`."""
     given = [one.strip().lstrip("\ufeff") for one in header]
     reserved, taken = set(map(casefold_identifier, given)), set[bytes]()
@@ -76,8 +76,8 @@ def column_names(header: Sequence[str], target: TargetTable, notes: list[str]) -
         ):
             name = f"{name}_{position}"
         if name not in (raw, trimmed):
-            reason = f"repeats the name {quote_excerpt(trimmed)}" if trimmed else "has no name"
-            notes.append(f"Column {position} {reason}, so it was named {quote_excerpt(name)}.")
+            reason = f"repeats the name {quote_for_message(trimmed)}" if trimmed else "has no name"
+            notes.append(f"Column {position} {reason}, so it was named {quote_for_message(name)}.")
         taken.add(casefold_identifier(name))
         names.append(name)
     return names
@@ -90,7 +90,7 @@ def names_for_headerless_file(width: int, target: TargetTable, file: str) -> lis
     names = [one.name for one in target.columns.values() if not one.is_generated]
     if len(names) != width:
         raise ParameterError(
-            f"{file} has {width} columns, but table {quote_excerpt(target.table_name)} has {len(names)}",
+            f"{file} has {width} columns, but table {quote_for_message(target.table_name)} has {len(names)}",
             "Add a header to the file, so that columns are matched by name.",
         )
     return names
@@ -99,7 +99,9 @@ def names_for_headerless_file(width: int, target: TargetTable, file: str) -> lis
 def warnings_about_totals_row(last_row: Sequence[str]) -> list[str]:
     """Return a list with a warning if the file's last row looks like a totals row, or else an empty list."""
     if total := next(filter(_TOTALS_ROW_LABEL_PATTERN.fullmatch, last_row[:2]), ""):
-        return [f"The last row has {quote_excerpt(total)}, so it may be a total. It was loaded like any row."]
+        return [
+            f"The last row has {quote_for_message(total)}, so it may be a total. It was loaded like any row."
+        ]
     return []
 
 

@@ -181,14 +181,14 @@ def _evaluate_delimiter(
     layout = CsvLayout(
         delimiter, uses_quotes=True if options.quotes is None and delimiter != "\t" else options.quotes
     )
-    rows = _sample_rows(lines, layout)
+    rows = _parse_sample_rows(lines, layout)
     if not rows:
         return _DelimiterCandidate(layout)
     at = _find_header_or_first_row(rows, options, target)
     rest = [cell for cell in rows[at].cells[1:] if cell]
     if delimiter != " " and rest and all(cell.startswith(" ") for cell in rest):
         layout = layout._replace(has_space_after_delimiter=True)
-        rows = _sample_rows(lines, layout) or rows
+        rows = _parse_sample_rows(lines, layout) or rows
         at = _find_header_or_first_row(rows, options, target)
     header, table = rows[at], rows[at:]
     used = max(max(row.non_empty_columns) + 1 for row in table) if options.header else len(header.cells)
@@ -253,7 +253,7 @@ def _has_space_after_delimiters(row: _SampleRow) -> bool:
     return len(row.cells) > 1 and all(cell.startswith(" ") for cell in row.cells[1:])
 
 
-def _sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
+def _parse_sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
     """Return the first rows that are not empty, each with the number of lines above it."""
     rows: list[_SampleRow] = []
     reader: Any = layout.create_reader(lines, strict=False)

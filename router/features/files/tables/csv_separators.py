@@ -16,7 +16,7 @@ from raylite.router.features.files.tables.csv_types import (
     NumberFormat,
 )
 from raylite.router.features.files.tables.notation import SET_DECIMAL_SEPARATOR_ADVICE
-from raylite.router.features.files.tables.options import TargetType, quote_excerpt
+from raylite.router.features.files.tables.options import TargetColumnType, quote_for_message
 
 _USER_NOTE_BY_NUMBER_FORMAT: Final = {
     NumberFormat.DECIMAL_COMMA: "Commas were read as decimal separators",
@@ -48,12 +48,12 @@ def choose_number_formats(columns: Sequence[ColumnProfile], delimiter: str, deci
             column.chosen_number_format = next((one for one in NumberFormat if one in usable), None)
             if column.chosen_number_format is None:
                 notes.append(
-                    f"Column {quote_excerpt(column.name)} is TEXT, because "
+                    f"Column {quote_for_message(column.name)} is TEXT, because "
                     f"{column.non_integer_example}. {SET_DECIMAL_SEPARATOR_ADVICE}"
                 )
             elif not is_settled and _is_number_format_guessed(column, proven_by_file):
                 assumed.setdefault(_USER_NOTE_BY_NUMBER_FORMAT[column.chosen_number_format], []).append(
-                    quote_excerpt(column.name)
+                    quote_for_message(column.name)
                 )
     notes += [f"{reading} in {', '.join(names)}." for reading, names in assumed.items()]
     return notes + [note for column in columns for note in column.user_notes()]
@@ -105,7 +105,7 @@ def _usable_number_formats(
     if proven_by_file == {","} and (delimiter != "," or column.cells_with_comma_count):
         return with_comma
     if (
-        column.target_type is TargetType.INTEGER
+        column.target_type is TargetColumnType.INTEGER
         and not proven_by_file
         and (delimiter != "," or column.cells_with_comma_count)
     ):
@@ -114,7 +114,7 @@ def _usable_number_formats(
     elif column.has_cell_with_period and delimiter != ";" and "," not in proven_by_file:
         return with_point
     raise ParameterError(
-        f"column {quote_excerpt(column.name)} is ambiguous: {column.non_integer_example}, "
+        f"column {quote_for_message(column.name)} is ambiguous: {column.non_integer_example}, "
         "in which the separator can mark thousands or a fraction",
         SET_DECIMAL_SEPARATOR_ADVICE,
     )

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import pyarrow as pa
 
-from raylite.router.features.files.tables.arrow_batches import compute, convert_int64_array
+from raylite.router.features.files.tables.arrow_batches import arrow_compute, convert_int64_array
 from raylite.router.features.files.tables.batches import ColumnValues, ValueKinds
 from raylite.router.features.files.tables.conversion import rounding_warning_text, type_mismatch_error
 from raylite.router.features.files.tables.notation import (
@@ -22,12 +22,16 @@ from raylite.router.features.files.tables.notation import (
     MAX_REAL_SIGNIFICANT_DIGITS,
     NULL_MARKER_PATTERN,
     THOUSANDS_SEPARATORS,
+    build_number_pattern,
     loses_digits_as_real,
-    number_pattern,
     parse_hex_blob,
 )
 from raylite.router.features.files.tables.notes import boolean_text_warning, non_iso_date_warning
-from raylite.router.features.files.tables.options import TargetType, column_type_option_hint, quote_excerpt
+from raylite.router.features.files.tables.options import (
+    TargetColumnType,
+    column_type_option_hint,
+    quote_for_message,
+)
 
 _LEADING_ZERO_PATTERN: Final = r"^-?0\d"
 _NUMBER_LIKE_PATTERN: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"
@@ -36,7 +40,7 @@ _IPV4_PATTERN: Final = r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-5]|2[0-4]
 _INTEGER_OR_ZERO_FRACTION_PATTERN: Final = r"^[-+]?\d+(?:[.,]000)?$"
 _POSSIBLE_PRECISION_LOSS_PATTERN: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
 _NUMBER_SEPARATOR_PATTERN: Final = re.compile(f"[.,{THOUSANDS_SEPARATORS}]")
-_NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC)
+_NUMERIC_TYPES: Final = (TargetColumnType.INTEGER, TargetColumnType.REAL, TargetColumnType.NUMERIC)
 
 
 class NumberFormat(enum.Enum):
@@ -64,10 +68,10 @@ DECIMAL_COMMA_FORMATS: Final = frozenset(
 
 _PATTERN_BY_NUMBER_FORMAT: Final = {
     NumberFormat.INTEGER: r"^[-+]?\d+$",
-    NumberFormat.INTEGER_IN_DECIMAL_POINT_LOCALE: number_pattern(".", fraction=False),
-    NumberFormat.INTEGER_IN_DECIMAL_COMMA_LOCALE: number_pattern(",", fraction=False),
-    NumberFormat.DECIMAL_POINT: number_pattern("."),
-    NumberFormat.DECIMAL_COMMA: number_pattern(","),
+    NumberFormat.INTEGER_IN_DECIMAL_POINT_LOCALE: build_number_pattern(".", fraction=False),
+    NumberFormat.INTEGER_IN_DECIMAL_COMMA_LOCALE: build_number_pattern(",", fraction=False),
+    NumberFormat.DECIMAL_POINT: build_number_pattern("."),
+    NumberFormat.DECIMAL_COMMA: build_number_pattern(","),
     NumberFormat.HEX_BLOB: HEX_BLOB_PATTERN,
 }
 
@@ -80,7 +84,7 @@ class ColumnProfile:
         chosen_number_format: The format that `choose_number_formats` chose, or None for text.
     """
 
-    def __init__(self, name: str, wanted: TargetType | None, decimal: str | None) -> None:
+    def __init__(self, name: str, wanted: TargetColumnType | None, decimal: str | None) -> None:
         """Start an empty profile. `wanted` is the type that the table or the caller requires, if any."""
         self.name, self.target_type = name, wanted
         self.chosen_number_format: NumberFormat | None = None
@@ -95,7 +99,7 @@ class ColumnProfile:
             self.possible_number_formats = (
                 set()
             )  # the cells are passed on as text, for `RowEncoder` to convert
-        self.non_null_cell_count = self.cells_with_comma_count = self._row_count = (
+        self.non_null_cell_count = self.cells_with_comma_count = self._observed_row_count = (
             self._missing_value_marker_count
         ) = self._number_like_cell_count = 0
         self.has_cell_with_period = self.has_nonzero_digits_after_separator = (
@@ -105,13 +109,16 @@ class ColumnProfile:
             self._has_integer_too_large_for_real
         ) = self._overflows_int64 = False
         self._may_be_ids_resembling_exponents = self._may_be_ip_addresses = True
-        self._cell_lengths: set[int] = set()
+        self._min_and_max_cell_lengths: set[int] = set()
         self._first_non_null_cell = self._version_number_example = ""
         self.non_integer_example = self._non_numeric_cell_description = self._first_cell_losing_precision = ""
 
     def observe_cells(self, cells: Any) -> None:
         """Update the profile with the column's next cells."""
-        first_row, self._row_count = self._row_count + 1, self._row_count + len(cells)
+        first_row, self._observed_row_count = (
+            self._observed_row_count + 1,
+            self._observed_row_count + len(cells),
+        )
         if self._first_non_null_cell == "" and cells.null_count < len(cells):
             self._first_non_null_cell = cells.drop_null()[0].as_py()
         if self._has_leading_zero and not self.must_be_numeric:
@@ -133,8 +140,8 @@ class ColumnProfile:
                 raise type_mismatch_error(self.name, self.target_type, self._non_numeric_cell_description)
         self.possible_number_formats = fitting
         if not fitting:
-            self._number_like_cell_count += compute.sum(
-                compute.match_substring_regex(cleaned, _NUMBER_LIKE_PATTERN)
+            self._number_like_cell_count += arrow_compute.sum(
+                arrow_compute.match_substring_regex(cleaned, _NUMBER_LIKE_PATTERN)
             ).as_py()
         elif NumberFormat.HEX_BLOB not in fitting:
             self._update_number_statistics(cleaned, first_row)
@@ -155,16 +162,18 @@ class ColumnProfile:
     def _update_number_statistics(self, cleaned: Any, first_row: int) -> None:
         self._number_like_cell_count += len(cleaned) - cleaned.null_count
         self._has_leading_zero = self._has_leading_zero or _any_true(
-            compute.match_substring_regex(cleaned, _LEADING_ZERO_PATTERN)
+            arrow_compute.match_substring_regex(cleaned, _LEADING_ZERO_PATTERN)
         )
-        self._has_minus_sign = self._has_minus_sign or _any_true(compute.starts_with(cleaned, "-"))
-        self._has_plus_sign = self._has_plus_sign or _any_true(compute.starts_with(cleaned, "+"))
+        self._has_minus_sign = self._has_minus_sign or _any_true(arrow_compute.starts_with(cleaned, "-"))
+        self._has_plus_sign = self._has_plus_sign or _any_true(arrow_compute.starts_with(cleaned, "+"))
         if NumberFormat.INTEGER in self.possible_number_formats:
             self._may_be_ip_addresses = False
         else:
-            self.cells_with_comma_count += compute.sum(compute.match_substring(cleaned, ",")).as_py()
+            self.cells_with_comma_count += arrow_compute.sum(
+                arrow_compute.match_substring(cleaned, ",")
+            ).as_py()
             self.has_cell_with_period = self.has_cell_with_period or _any_true(
-                compute.match_substring(cleaned, ".")
+                arrow_compute.match_substring(cleaned, ".")
             )
             self.non_integer_example = self.non_integer_example or _describe_first_unmatched_cell(
                 cleaned, _PATTERN_BY_NUMBER_FORMAT[NumberFormat.INTEGER], first_row
@@ -185,11 +194,11 @@ class ColumnProfile:
         self._may_be_ids_resembling_exponents = self._may_be_ids_resembling_exponents and (
             _are_all_cells_digits(cleaned) or _all_cells_match_pattern(cleaned, _DIGITS_WITH_EXPONENT_PATTERN)
         )
-        lengths = compute.min_max(compute.binary_length(cleaned)).as_py()
-        self._cell_lengths.update(lengths.values())
+        lengths = arrow_compute.min_max(arrow_compute.binary_length(cleaned)).as_py()
+        self._min_and_max_cell_lengths.update(lengths.values())
         if lengths["max"] > 15 or not self.may_be_integers:
             for cell in cleaned.filter(
-                compute.match_substring_regex(cleaned, _POSSIBLE_PRECISION_LOSS_PATTERN)
+                arrow_compute.match_substring_regex(cleaned, _POSSIBLE_PRECISION_LOSS_PATTERN)
             ).to_pylist():
                 self._record_precision_loss(cell)
 
@@ -199,11 +208,11 @@ class ColumnProfile:
         Ordinary decimals would have a fixed number of places (1.10, 1.90) or no trailing zeros (1.1, 1.9).
         """
         if not self._version_number_example:
-            zeros = cleaned.filter(compute.ends_with(cleaned, "0"))
-            found = zeros.filter(compute.match_substring_regex(zeros, r"^\d{1,4}\.[1-9]0$"))
+            zeros = cleaned.filter(arrow_compute.ends_with(cleaned, "0"))
+            found = zeros.filter(arrow_compute.match_substring_regex(zeros, r"^\d{1,4}\.[1-9]0$"))
             self._version_number_example = found[0].as_py() if len(found) else ""
         self._has_cell_with_one_decimal_place = self._has_cell_with_one_decimal_place or _any_true(
-            compute.match_like(cleaned, "%._")
+            arrow_compute.match_like(cleaned, "%._")
         )
 
     def _record_precision_loss(self, cell: str) -> None:
@@ -231,10 +240,10 @@ class ColumnProfile:
     def _describe_non_numeric_cell(self, cleaned: Any, first_row: int) -> str:
         """Describe, for a message, the cell that ruled out the column's last possible number format."""
         matches = {
-            one: compute.match_substring_regex(cleaned, _PATTERN_BY_NUMBER_FORMAT[one])
+            one: arrow_compute.match_substring_regex(cleaned, _PATTERN_BY_NUMBER_FORMAT[one])
             for one in self.possible_number_formats
         }
-        last = max(matches, key=lambda one: compute.index(matches[one], False).as_py())
+        last = max(matches, key=lambda one: arrow_compute.index(matches[one], False).as_py())
         cell = _describe_first_unmatched_cell(cleaned, _PATTERN_BY_NUMBER_FORMAT[last], first_row)
         return f"{cell}, which is not a number" + (
             " in the notation of the other rows" if len(matches) < 3 else ""
@@ -248,7 +257,7 @@ class ColumnProfile:
     @property
     def cell_lengths_vary(self) -> bool:
         """Whether the cells differ in length, as amounts usually do and phone numbers do not."""
-        return len(self._cell_lengths) > 1
+        return len(self._min_and_max_cell_lengths) > 1
 
     @property
     def is_numeric(self) -> bool:
@@ -272,15 +281,18 @@ class ColumnProfile:
 
     def user_notes(self) -> Iterator[str]:
         """Yield messages that tell the user how the column's type was chosen and which values were changed."""
-        name = quote_excerpt(self.name)
+        name = quote_for_message(self.name)
         if self.chosen_number_format is NumberFormat.HEX_BLOB:
-            yield f"Column {name} was read as BLOBs in hexadecimal, such as {quote_excerpt(self._first_non_null_cell)}."
+            yield (
+                f"Column {name} was read as BLOBs in hexadecimal, "
+                f"such as {quote_for_message(self._first_non_null_cell)}."
+            )
         elif self.chosen_number_format is not None and not self._needs_per_value_conversion:
             if self._missing_value_marker_count:
                 yield f"Column {name} has NULL in place of NA or a similar marker."
             if self._version_number_example and self._has_cell_with_one_decimal_place:
                 yield (
-                    f"Column {name} has {quote_excerpt(self._version_number_example)}, which lost its zero. "
+                    f"Column {name} has {quote_for_message(self._version_number_example)}, which lost its zero. "
                     f"If it is a version, pass {column_type_option_hint(self.name, 'TEXT')}."
                 )
             if self._first_cell_losing_precision and not self.has_integer_format:
@@ -310,7 +322,7 @@ class ColumnProfile:
         That is so if the target column is numeric and a cell may need a warning or an error: it has a leading
         zero, too many digits, or a fraction in an INTEGER column.
         """
-        may_have_fraction = self.target_type is TargetType.INTEGER and not self.has_integer_format
+        may_have_fraction = self.target_type is TargetColumnType.INTEGER and not self.has_integer_format
         return self.must_be_numeric and (
             self._has_leading_zero
             or bool(self._first_cell_losing_precision)
@@ -347,10 +359,10 @@ class ColumnProfile:
             with contextlib.suppress(pa.ArrowInvalid):  # most numbers need no rewriting
                 return self._cast_to_numbers(cells)
         group = "." if self.chosen_number_format in DECIMAL_COMMA_FORMATS else ","
-        cells = compute.replace_substring_regex(
+        cells = arrow_compute.replace_substring_regex(
             _trim_and_nullify_missing_cells(cells), rf"^\+|[{group}{THOUSANDS_SEPARATORS}]", ""
         )
-        return self._cast_to_numbers(compute.replace_substring(cells, ",", "."))
+        return self._cast_to_numbers(arrow_compute.replace_substring(cells, ",", "."))
 
     def _cast_to_numbers(self, cells: Any) -> ColumnValues:
         if not self.has_integer_format:
@@ -362,12 +374,12 @@ def _trim_and_nullify_missing_cells(cells: Any) -> Any:
     """Trim the cells, and replace those that stand for a missing number by NULL."""
     if _are_all_cells_digits(cells):
         return cells
-    trimmed = compute.utf8_trim_whitespace(cells)
-    if not compute.all(compute.string_is_ascii(trimmed)).as_py():
-        trimmed = compute.replace_substring(trimmed, "\N{MINUS SIGN}", "-")
-    is_missing = compute.match_substring_regex(trimmed, NULL_MARKER_PATTERN)
+    trimmed = arrow_compute.utf8_trim_whitespace(cells)
+    if not arrow_compute.all(arrow_compute.string_is_ascii(trimmed)).as_py():
+        trimmed = arrow_compute.replace_substring(trimmed, "\N{MINUS SIGN}", "-")
+    is_missing = arrow_compute.match_substring_regex(trimmed, NULL_MARKER_PATTERN)
     return (
-        compute.if_else(is_missing, pa.nulls(len(cells), pa.string()), trimmed)
+        arrow_compute.if_else(is_missing, pa.nulls(len(cells), pa.string()), trimmed)
         if _any_true(is_missing)
         else trimmed
     )
@@ -375,18 +387,18 @@ def _trim_and_nullify_missing_cells(cells: Any) -> Any:
 
 def _are_all_cells_digits(cells: Any) -> bool:
     """Return whether all cells consist of ASCII digits. This common case needs no regular expression."""
-    return bool(compute.all(compute.ascii_is_decimal(cells)).as_py())
+    return bool(arrow_compute.all(arrow_compute.ascii_is_decimal(cells)).as_py())
 
 
 def _all_cells_match_pattern(cells: Any, pattern: str) -> bool:
-    return bool(compute.all(compute.match_substring_regex(cells, pattern)).as_py())
+    return bool(arrow_compute.all(arrow_compute.match_substring_regex(cells, pattern)).as_py())
 
 
 def _any_true(mask: Any) -> bool:
-    return bool(compute.any(mask).as_py())
+    return bool(arrow_compute.any(mask).as_py())
 
 
 def _describe_first_unmatched_cell(cells: Any, pattern: str, first_row: int) -> str:
     """Return the row number and text of the first cell that does not match `pattern`, for a message."""
-    at = compute.index(compute.match_substring_regex(cells, pattern), False).as_py()
-    return f"row {first_row + at} has {quote_excerpt(cells[at].as_py())}"
+    at = arrow_compute.index(arrow_compute.match_substring_regex(cells, pattern), False).as_py()
+    return f"row {first_row + at} has {quote_for_message(cells[at].as_py())}"

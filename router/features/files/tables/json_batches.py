@@ -23,10 +23,10 @@ from raylite.router.features.files.tables.batches import (
     ValueKinds,
 )
 from raylite.router.features.files.tables.conversion import rounding_warning_text, type_mismatch_error
-from raylite.router.features.files.tables.json_envelopes import JsonObject, unwrap_rows
+from raylite.router.features.files.tables.json_envelopes import JsonObject, extract_rows_from_envelope
 from raylite.router.features.files.tables.notation import MAX_REAL_SIGNIFICANT_DIGITS, loses_digits_as_real
 from raylite.router.features.files.tables.notes import hex_or_base64_text_warning, non_iso_date_warning
-from raylite.router.features.files.tables.options import TableLoadOptions, TargetType, quote_excerpt
+from raylite.router.features.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
 from raylite.router.features.files.tables.target import TargetTable, check_column_count, check_column_names
 from raylite.router.features.files.tables.text_files import TextFile, check_empty_row_limit
 
@@ -126,7 +126,7 @@ class _JsonScanner:
                 if not (is_cut and self._fill_buffer()):
                     raise self._syntax_error(error.msg.removesuffix(" at"), error.pos) from None
             except _RepeatedKeyError as error:
-                problem = f"the key {quote_excerpt(error.args[0])} has two values in the object"
+                problem = f"the key {quote_for_message(error.args[0])} has two values in the object"
                 raise self._syntax_error(
                     problem, self._buffer_offset, "Rename or remove one of them."
                 ) from None
@@ -172,7 +172,8 @@ class _JsonScanner:
                 f"{self._file_name} ends too early, in line {line}", "Check that the file is complete."
             )
         return ParameterError(
-            f"cannot read line {line} of {self._file_name} as JSON: {problem} at {quote_excerpt(rest.splitlines()[0])}",
+            f"cannot read line {line} of {self._file_name} as JSON: "
+            f"{problem} at {quote_for_message(rest.splitlines()[0])}",
             advice,
         )
 
@@ -186,15 +187,15 @@ def read_json_batches(
     rows may be an array inside that object, as in `{"data": [...]}`.
     """
     with file.open() as text:
-        scanner = _JsonScanner(text, file.name)
+        scanner = _JsonScanner(text, file.display_name)
         if not scanner.peek() and is_document:
-            raise ParameterError(f"there is nothing to load, because {file.name} is empty")
+            raise ParameterError(f"there is nothing to load, because {file.display_name} is empty")
         is_object = is_document and scanner.peek() == "{"
-        columns = _BatchBuilder(target, options, notes)
+        columns = _ColumnBatchBuilder(target, options, notes)
         block: list[JsonObject] = []
         keys: set[str] = set()
         end, empty = _READ_BLOCK_CHARACTERS, 0
-        for record in unwrap_rows(
+        for record in extract_rows_from_envelope(
             scanner.read_top_level_objects(), target, options.key, notes, is_object=is_object
         ):
             if record:
@@ -208,22 +209,22 @@ def read_json_batches(
             ):
                 yield columns.build_batch(block)
                 block, keys, end = [], set(), scanner.consumed_character_count + _READ_BLOCK_CHARACTERS
-                check_empty_row_limit(file.name, empty, columns.row_count)
+                check_empty_row_limit(file.display_name, empty, columns.converted_row_count)
                 file.report_progress()
         yield columns.build_batch(block)
-        check_empty_row_limit(file.name, empty, columns.row_count)
+        check_empty_row_limit(file.display_name, empty, columns.converted_row_count)
         if empty:
             notes.append(f"Empty objects were skipped: {empty:,}.")
 
 
-class _BatchBuilder:
+class _ColumnBatchBuilder:
     """Converts JSON objects to batches of columns. Keys that differ only in case are one column, as in SQLite."""
 
     def __init__(self, target: TargetTable, options: TableLoadOptions, notes: list[str]) -> None:
-        self._target_table, self._options, self._user_notes = target, options, notes
+        self._target_table, self._load_options, self._user_notes = target, options, notes
         self._column_decoders_by_json_key: dict[str, _JsonColumnDecoder] = {}
         self._columns_by_casefolded_name: dict[bytes, _JsonColumnDecoder] = {}
-        self.row_count = 0
+        self.converted_row_count = 0
 
     def build_batch(self, records: Sequence[JsonObject]) -> ColumnBatch:
         """Convert the next JSON objects to a batch of columns."""
@@ -239,23 +240,23 @@ class _BatchBuilder:
                 if len(keys) == 1
                 else self._merge_keys_differing_in_case(records, keys)
             )
-            values = column.convert(found, self.row_count + 1)
+            values = column.convert(found, self.converted_row_count + 1)
             if (existing := self._target_table.column(column.name)) and existing.has_default:
                 absent = [at for at, one in enumerate(records) if one.keys().isdisjoint(keys)]
                 values = ColumnValues(values.value_kinds, values.values, row_indexes_using_default=absent)
             batch[column.name] = values
-        self.row_count += len(records)
+        self.converted_row_count += len(records)
         return batch
 
     def _add_column_for_key(self, key: str) -> _JsonColumnDecoder:
         check_column_names([key])
         if column := self._columns_by_casefolded_name.get(casefold_identifier(key)):
             self._user_notes.append(
-                f"The keys {quote_excerpt(column.name)} and {quote_excerpt(key)} were loaded into one column."
+                f"The keys {quote_for_message(column.name)} and {quote_for_message(key)} were loaded into one column."
             )
         else:
             check_column_count(len(self._columns_by_casefolded_name) + 1)
-            wanted = self._target_table.target_type_for_column(key, self._options)
+            wanted = self._target_table.target_type_for_column(key, self._load_options)
             column = self._columns_by_casefolded_name[casefold_identifier(key)] = _JsonColumnDecoder(
                 key, wanted, self._user_notes
             )
@@ -264,11 +265,11 @@ class _BatchBuilder:
 
     def _merge_keys_differing_in_case(self, records: Sequence[JsonObject], keys: Sequence[str]) -> list[Any]:
         found = []
-        for row, record in enumerate(records, self.row_count + 1):
+        for row, record in enumerate(records, self.converted_row_count + 1):
             present = [key for key in keys if key in record]
             if len(present) > 1:
                 raise ParameterError(
-                    f"row {row} has both {quote_excerpt(present[0])} and {quote_excerpt(present[1])}; "
+                    f"row {row} has both {quote_for_message(present[0])} and {quote_for_message(present[1])}; "
                     "SQLite ignores the case of names",
                     "Rename one of them.",
                 )
@@ -279,7 +280,7 @@ class _BatchBuilder:
 class _JsonColumnDecoder:
     """Decodes the JSON values of one column. `RowEncoder` then converts them to the column's type."""
 
-    def __init__(self, name: str, wanted: TargetType | None, notes: list[str]) -> None:
+    def __init__(self, name: str, wanted: TargetColumnType | None, notes: list[str]) -> None:
         self.name, self._target_type, self._user_notes = name, wanted, notes
         self._has_seen_first_value = self._has_warned_about_rounding = False
         self._uses_base64_or_byte_arrays: bool | None = None
@@ -294,7 +295,7 @@ class _JsonColumnDecoder:
                 note := non_iso_date_warning(self.name, first) or hex_or_base64_text_warning(self.name, first)
             ):
                 self._user_notes.append(note)
-        if self._target_type in (TargetType.BLOB, TargetType.VECTOR):
+        if self._target_type in (TargetColumnType.BLOB, TargetColumnType.VECTOR):
             found = self._decode_blobs(found, first_row, self._target_type)
         types = set(map(type, found))
         if msgspec.Raw in types:
@@ -308,19 +309,19 @@ class _JsonColumnDecoder:
             return ColumnValues.from_values([_to_sqlite_value(one) for one in found])
         except (UnicodeError, RecursionError):
             raise ParameterError(
-                f"column {quote_excerpt(self.name)} has a value with half of a "
+                f"column {quote_for_message(self.name)} has a value with half of a "
                 "Unicode surrogate pair, or nested too deeply"
             ) from None
 
     def _decode_numbers(self, found: list[Any]) -> list[Any]:
         """Convert the numbers that the parser left as raw JSON text. A TEXT column keeps their digits."""
-        if self._target_type is TargetType.TEXT:
+        if self._target_type is TargetColumnType.TEXT:
             return [_raw_json_number_to_text(one) if type(one) is msgspec.Raw else one for one in found]
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
         if _TOO_PRECISE_FOR_FLOAT_PATTERN.search(
             joined := b" ".join([b"", *numbers])
         ) or _LARGE_EXPONENT_PATTERN.search(joined.lower()):
-            if self._target_type in (TargetType.INTEGER, TargetType.NUMERIC):
+            if self._target_type in (TargetColumnType.INTEGER, TargetColumnType.NUMERIC):
                 found = [_long_whole_number_to_int(one) if type(one) is msgspec.Raw else one for one in found]
             written = (_raw_json_number_to_text(one) for one in found if type(one) is msgspec.Raw)
             if not self._has_warned_about_rounding and (
@@ -332,7 +333,7 @@ class _JsonColumnDecoder:
             return list(map(float, found))
         return [float(one) if type(one) is msgspec.Raw else one for one in found]
 
-    def _decode_blobs(self, found: list[Any], first_row: int, wanted: TargetType) -> list[Any]:
+    def _decode_blobs(self, found: list[Any], first_row: int, wanted: TargetColumnType) -> list[Any]:
         """Decode BLOBs written as base64, as the CLI prints them, or as arrays of bytes, as the HTTP API sends them.
 
         Ordinary words can be valid base64, so the column must use these notations in every row or in none.
@@ -342,7 +343,7 @@ class _JsonColumnDecoder:
             return found
         decoded = list(found)
         for at in present:
-            decoded[at] = _decode_blob(found[at], has_byte_arrays=wanted is TargetType.BLOB)
+            decoded[at] = _decode_blob(found[at], has_byte_arrays=wanted is TargetColumnType.BLOB)
             if decoded[at] is None:
                 if self._uses_base64_or_byte_arrays:
                     problem = f"row {first_row + at} is not in base64 or a list of bytes, as earlier rows are"
@@ -354,7 +355,7 @@ class _JsonColumnDecoder:
                 isinstance(found[at], str) and _UNPREFIXED_HEX_PATTERN.fullmatch(found[at]) for at in present
             ):
                 problem = (
-                    f"row {first_row + present[0]} has {quote_excerpt(found[present[0]])}, "
+                    f"row {first_row + present[0]} has {quote_for_message(found[present[0]])}, "
                     "which can be hex or base64"
                 )
                 raise type_mismatch_error(
@@ -363,7 +364,7 @@ class _JsonColumnDecoder:
             self._uses_base64_or_byte_arrays = True
             notation = "base64" if isinstance(found[present[0]], str) else "lists of bytes"
             self._user_notes.append(
-                f"Column {quote_excerpt(self.name)} is {wanted}, so its values were read as {notation}."
+                f"Column {quote_for_message(self.name)} is {wanted}, so its values were read as {notation}."
             )
         return decoded
 

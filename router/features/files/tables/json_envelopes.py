@@ -7,7 +7,7 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from raylite.policies.errors import ParameterError
-from raylite.router.features.files.tables.options import quote_excerpt
+from raylite.router.features.files.tables.options import quote_for_message
 from raylite.router.features.files.tables.target import TargetTable, check_column_names, format_name_list
 
 JsonObject = dict[str, Any]
@@ -18,7 +18,7 @@ _MAX_ROW_ARRAY_SEARCH_DEPTH: Final = 3
 _LOAD_AS_ONE_ROW_ADVICE: Final = "To load the object as one row, pass `kind='jsonl'` or `--format jsonl`."
 
 
-def unwrap_rows(
+def extract_rows_from_envelope(
     records: Iterator[JsonObject], target: TargetTable, key: str | None, notes: list[str], *, is_object: bool
 ) -> Iterator[JsonObject]:
     """Return the row objects of a JSON file, unwrapping any envelope such as `{"data": [...]}`.
@@ -47,7 +47,7 @@ def _rows_at_key(document: JsonObject, key: str) -> list[JsonObject]:
     if key not in arrays:
         others = dict(_find_object_arrays(document, _MAX_ROW_ARRAY_SEARCH_DEPTH))
         raise ParameterError(
-            f"an object in the file has no array of objects under the key {quote_excerpt(key)}",
+            f"an object in the file has no array of objects under the key {quote_for_message(key)}",
             f"The keys with such arrays are {format_name_list([*others])}."
             if others
             else "Omit `key=` or `--key`.",
@@ -72,7 +72,7 @@ def _find_rows_in_wrapper_object(
         notes.append("The file holds a single object, which was loaded as one row.")
         return [document]
     notes.append(
-        f"The rows were taken from the key {quote_excerpt(keys[0])}, and other "
+        f"The rows were taken from the key {quote_for_message(keys[0])}, and other "
         f"keys were ignored. {_LOAD_AS_ONE_ROW_ADVICE}"
     )
     return arrays[keys[0]]

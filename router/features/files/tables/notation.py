@@ -18,7 +18,7 @@ SET_DECIMAL_SEPARATOR_ADVICE: Final = "Set the decimal separator with `decimal=`
 _HEX_BLOB_DIGITS_PATTERN: Final = re.compile(r"\\x([0-9a-fA-F]*)|[xX]'([0-9a-fA-F]*)'")
 
 
-def number_pattern(decimal: str, *, fraction: bool = True, grouped: bool = True) -> str:
+def build_number_pattern(decimal: str, *, fraction: bool = True, grouped: bool = True) -> str:
     """Return a regular expression for a number whose decimal separator is `decimal`, either "." or ",".
 
     `fraction` allows a fractional part and an exponent. `grouped` allows thousands separators.

@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from raylite.router.features.files.tables.notation import parse_hex_blob
-from raylite.router.features.files.tables.options import column_type_option_hint, quote_excerpt
+from raylite.router.features.files.tables.options import column_type_option_hint, quote_for_message
 
 _NON_ISO_DATE_PATTERN: Final = re.compile(
     r"(?:\d\d?[./-]\d\d?[./-]\d{4}|\d{4}/\d\d?/\d\d?|\d\d?[ -][A-Z][a-z]{2}[ -]\d{4})\b"
@@ -19,7 +19,7 @@ def non_iso_date_warning(column: str, value: object) -> str:
     if not (isinstance(value, str) and _NON_ISO_DATE_PATTERN.match(value)):
         return ""
     return (
-        f"Column {quote_excerpt(column)} keeps dates such as {quote_excerpt(value)} as they are written. "
+        f"Column {quote_for_message(column)} keeps dates such as {quote_for_message(value)} as they are written. "
         "SQLite's date functions and sorting need YYYY-MM-DD."
     )
 
@@ -32,7 +32,7 @@ def hex_or_base64_text_warning(column: str, value: object) -> str:
     ):
         return ""
     return (
-        f"Column {quote_excerpt(column)} keeps text such as {quote_excerpt(value)} as it is written. "
+        f"Column {quote_for_message(column)} keeps text such as {quote_for_message(value)} as it is written. "
         f"To decode BLOBs, pass {column_type_option_hint(column, 'BLOB')}."
     )
 
@@ -42,6 +42,6 @@ def boolean_text_warning(column: str, value: object) -> str:
     if not (isinstance(value, str) and value.lower() in ("true", "false")):
         return ""
     return (
-        f"Column {quote_excerpt(column)} keeps {quote_excerpt(value)} as text. "
+        f"Column {quote_for_message(column)} keeps {quote_for_message(value)} as text. "
         f"To store 1 and 0, pass {column_type_option_hint(column, 'BOOLEAN')}."
     )

@@ -15,7 +15,7 @@ _DELIMITER_BY_ALIAS: Final = {"tab": "\t", "\\t": "\t"}
 _MAX_QUOTED_EXCERPT_CHARACTERS: Final = 60
 
 
-class TargetType(enum.StrEnum):
+class TargetColumnType(enum.StrEnum):
     """The type that a loaded column's values are converted to, from the table's schema or the `types` option.
 
     It decides how values are read.
@@ -35,12 +35,12 @@ class TargetType(enum.StrEnum):
 
 
 DECLARED_TYPE_BY_TYPE_OPTION: Final = {
-    TargetType.INTEGER: ColumnType.INTEGER,
-    TargetType.REAL: ColumnType.REAL,
-    TargetType.TEXT: ColumnType.TEXT,
-    TargetType.BLOB: ColumnType.BLOB,
-    TargetType.BOOLEAN: ColumnType.INTEGER,
-    TargetType.VECTOR: ColumnType.BLOB,
+    TargetColumnType.INTEGER: ColumnType.INTEGER,
+    TargetColumnType.REAL: ColumnType.REAL,
+    TargetColumnType.TEXT: ColumnType.TEXT,
+    TargetColumnType.BLOB: ColumnType.BLOB,
+    TargetColumnType.BOOLEAN: ColumnType.INTEGER,
+    TargetColumnType.VECTOR: ColumnType.BLOB,
 }
 """Maps each allowed value of the `types` option to the column type that is declared in a new table."""
 
@@ -108,22 +108,22 @@ class TableLoadOptions(msgspec.Struct):
             if not isinstance(value, str | None):
                 raise ParameterError(f"the {option} must be a name, not {value!r}")
 
-    def requested_column_type(self, column: str) -> TargetType | None:
+    def requested_column_type(self, column: str) -> TargetColumnType | None:
         """Return the type that the caller chose for a column, if any."""
         chosen = (
             kind
             for name, kind in self.types.items()
             if casefold_identifier(name) == casefold_identifier(column)
         )
-        return next((TargetType(kind.upper()) for kind in chosen), None)
+        return next((TargetColumnType(kind.upper()) for kind in chosen), None)
 
 
 def column_type_option_hint(column: str, kind: str) -> str:
     """Format the Python argument and the CLI flag that set a column's type, for use in a message."""
-    return f"`types={{{quote_excerpt(column)}: {kind!r}}}` or `--type`"
+    return f"`types={{{quote_for_message(column)}: {kind!r}}}` or `--type`"
 
 
-def quote_excerpt(text: str) -> str:
+def quote_for_message(text: str) -> str:
     """Quote a user's text for a message, shortened and with control characters escaped."""
     return (
         repr(text)

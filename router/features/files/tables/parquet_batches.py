@@ -14,7 +14,7 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.tables.arrow_batches import (
     ArrowToSqliteConverter,
-    compute,
+    arrow_compute,
     normalize_time_text,
 )
 from raylite.router.features.files.tables.arrow_sizes import (
@@ -24,7 +24,7 @@ from raylite.router.features.files.tables.arrow_sizes import (
     rows_per_batch,
 )
 from raylite.router.features.files.tables.batches import ColumnBatch
-from raylite.router.features.files.tables.options import quote_excerpt
+from raylite.router.features.files.tables.options import quote_for_message
 
 _READ_BUFFER_BYTES: Final = 64 << 10
 _MAX_DECODED_BYTES_PER_READ: Final = 16 << 20
@@ -44,7 +44,7 @@ class _RowGroupDecodedSize(NamedTuple):
     """The columns whose decoded values may be much larger than their stored pages, because values repeat."""
 
 
-class ParquetFile:
+class ParquetBatchReader:
     """Reads a Parquet file as batches of rows to load into a table.
 
     `name` is the file's name in messages. The progress callback `advance` receives the fraction that
@@ -71,7 +71,7 @@ class ParquetFile:
                     self._metadata.row_group(at).num_rows for at in range(reader.num_row_groups)
                 )
                 yield from self._arrow_converter.batches_from_arrow_stream(
-                    reader.schema_arrow, self._record_batches(reader), self._row_count
+                    reader.schema_arrow, self._read_arrow_record_batches(reader), self._row_count
                 )
         except (pa.ArrowException, OSError, UnicodeError) as error:
             reason = " ".join(str(error).split())[:200]
@@ -88,7 +88,7 @@ class ParquetFile:
             page_checksum_verification=True, coerce_int96_timestamp_unit=int96_unit, read_dictionary=read_dictionary,
         )  # fmt: skip
 
-    def _record_batches(self, reader: Any) -> Iterator[pa.RecordBatch]:
+    def _read_arrow_record_batches(self, reader: Any) -> Iterator[pa.RecordBatch]:
         groups = [self._estimate_row_group_size(number) for number in range(self._metadata.num_row_groups)]
         self._check_decoded_size_limit(groups, len(reader.schema_arrow))
         int96, done = self._int96_timestamp_columns(reader.schema_arrow), 0
@@ -136,7 +136,7 @@ class ParquetFile:
                     0, chunk.total_uncompressed_size - _PAGE_OVERHEAD_BYTES_PER_VALUE * chunk.num_values
                 )
                 if stored.num_rows and (average := size // stored.num_rows) > limits.VALUE_BYTES:
-                    what = f"a value in column {quote_excerpt(chunk.path_in_schema)} of {self._file_name}"
+                    what = f"a value in column {quote_for_message(chunk.path_in_schema)} of {self._file_name}"
                     advice = "Store large values outside the database."
                     raise LimitExceeded(what, average, limits.VALUE_BYTES, "bytes", advice)
                 least += size
@@ -224,14 +224,16 @@ def _restore_int96_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool)
     for name in wrapped.schema.names:
         micros = batch[name].cast(pa.timestamp("us")).view(pa.int64())
         nanos = wrapped[name].view(pa.int64())
-        rest = compute.subtract(nanos, compute.multiply(micros, 1000))
-        if not compute.max(rest).as_py():
+        rest = arrow_compute.subtract(nanos, arrow_compute.multiply(micros, 1000))
+        if not arrow_compute.max(rest).as_py():
             continue
         if is_from_arrow:
             micros = _correct_pre_1970_timestamps(micros, rest)
-            rest = compute.subtract(nanos, compute.multiply(micros, 1000))
-        digits = compute.utf8_lpad(rest.cast(pa.string()), 3, "0")
-        text = compute.binary_join_element_wise(micros.view(pa.timestamp("us")).cast(pa.string()), digits, "")
+            rest = arrow_compute.subtract(nanos, arrow_compute.multiply(micros, 1000))
+        digits = arrow_compute.utf8_lpad(rest.cast(pa.string()), 3, "0")
+        text = arrow_compute.binary_join_element_wise(
+            micros.view(pa.timestamp("us")).cast(pa.string()), digits, ""
+        )
         batch = batch.set_column(batch.schema.get_field_index(name), name, normalize_time_text(name, text))
     return batch
 
@@ -243,11 +245,13 @@ def _correct_pre_1970_timestamps(micros: Any, rest: Any) -> Any:
     in years that Arrow's nanosecond timestamps cannot represent.
     """
     whole, fraction = divmod(1 << 64, 1000)
-    is_far = compute.greater(compute.abs(micros), whole // 2)
-    is_suspect = compute.and_(is_far, compute.less_equal(micros, whole))
-    is_certain = compute.and_(is_suspect, compute.not_equal(rest, 0))
-    if not compute.any(is_certain).as_py():
+    is_far = arrow_compute.greater(arrow_compute.abs(micros), whole // 2)
+    is_suspect = arrow_compute.and_(is_far, arrow_compute.less_equal(micros, whole))
+    is_certain = arrow_compute.and_(is_suspect, arrow_compute.not_equal(rest, 0))
+    if not arrow_compute.any(is_certain).as_py():
         return micros
-    is_shifted = compute.or_(is_certain, compute.and_(is_suspect, compute.greater(micros, 0)))
-    shift = compute.if_else(compute.less(rest, fraction), whole + 1, whole)
-    return compute.if_else(is_shifted, compute.subtract(micros, shift), micros)
+    is_shifted = arrow_compute.or_(
+        is_certain, arrow_compute.and_(is_suspect, arrow_compute.greater(micros, 0))
+    )
+    shift = arrow_compute.if_else(arrow_compute.less(rest, fraction), whole + 1, whole)
+    return arrow_compute.if_else(is_shifted, arrow_compute.subtract(micros, shift), micros)

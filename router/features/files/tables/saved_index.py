@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from raylite.policies.features.table_load import casefold_identifier
 from raylite.router.features.files.tables.batches import INT64_RANGE, ColumnBatch, ColumnValues
-from raylite.router.features.files.tables.options import quote_excerpt
+from raylite.router.features.files.tables.options import quote_for_message
 from raylite.router.features.files.tables.target import TargetTable
 
 _UNNAMED_INDEX_PATTERN: Final = re.compile(r"__index_level_\d+__")
@@ -62,7 +62,7 @@ class SavedPandasIndex:
             ):
                 self._unnamed_index_columns.add(level)
                 self.user_notes.append(
-                    f"Column {quote_excerpt(level)} is a pandas index without a name, so it was skipped."
+                    f"Column {quote_for_message(level)} is a pandas index without a name, so it was skipped."
                 )
 
     def add_or_drop_index_columns(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
@@ -84,16 +84,16 @@ class SavedPandasIndex:
         fits = rows is not None and not keys[rows:] and len(keys) == rows
         if target.columns and not target.column(name):
             self.user_notes.append(
-                f"The pandas index {quote_excerpt(name)} was skipped, because the table lacks the column."
+                f"The pandas index {quote_for_message(name)} was skipped, because the table lacks the column."
             )
         elif fits and level.step and all(one in INT64_RANGE for one in (*keys[:1], *keys[-1:])):
             self._range_indexes_by_name[name] = keys
             self.user_notes.append(
-                f"Column {quote_excerpt(name)} is the pandas index, which was saved as {keys}."
+                f"Column {quote_for_message(name)} is the pandas index, which was saved as {keys}."
             )
         else:  # Arrow keeps the metadata when rows are filtered or split
             self.user_notes.append(
-                f"The pandas index {quote_excerpt(name)} was not loaded. It was "
+                f"The pandas index {quote_for_message(name)} was not loaded. It was "
                 f"saved as {keys}, which may not match these "
                 "rows. Call `reset_index()` before you save or convert the data frame."
             )

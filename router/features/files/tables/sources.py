@@ -12,7 +12,7 @@ import pyarrow as pa
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.arrow_batches import ArrowToSqliteConverter
 from raylite.router.features.files.tables.batches import ColumnBatch
-from raylite.router.features.files.tables.csv_batches import CsvSource
+from raylite.router.features.files.tables.csv_batches import CsvBatchReader
 from raylite.router.features.files.tables.formats import (
     Format,
     choose_load_format,
@@ -67,7 +67,7 @@ class TableSourceReader:
     def __init__(
         self, target: TargetTable, options: TableLoadOptions, report: Callable[[Step], None]
     ) -> None:
-        self._target_table, self._options, self._on_progress = target, options, report
+        self._target_table, self._load_options, self._on_progress = target, options, report
         self._arrow_converter = ArrowToSqliteConverter(target, options)
         self.user_notes: list[str] = []
 
@@ -85,7 +85,7 @@ class TableSourceReader:
         for starts, what, advice in _UNSUPPORTED_FILE_SIGNATURES:
             if head.startswith(starts):
                 raise ParameterError(f"cannot load {name} into a table, because it is {what}", advice)
-        found = choose_load_format(Path(name), self._options.kind) or _guess_format(head)
+        found = choose_load_format(Path(name), self._load_options.kind) or _guess_format(head)
         if head.startswith(_ZIP_MAGIC) and found is not Format.XLSX:
             raise ParameterError(
                 f"{name} is a ZIP archive or a spreadsheet, not {found}",
@@ -99,13 +99,13 @@ class TableSourceReader:
             return read(path, name, lambda part: self._on_progress(Step("reading", int(part * size), size)))
         if head.startswith(_PARQUET_MAGIC) and b"\0" in head:
             raise ParameterError(f"{name} is a Parquet file, not {found}", "Pass `kind=` or `--format`.")
-        file.choose_encoding(self._options.encoding, self.user_notes)
+        file.choose_encoding(self._load_options.encoding, self.user_notes)
         if found in (Format.JSON, Format.JSONL):
             is_document = found is Format.JSON
             return read_json_batches(
-                file, self._target_table, self._options, self.user_notes, is_document=is_document
+                file, self._target_table, self._load_options, self.user_notes, is_document=is_document
             )
-        source = CsvSource(file, self._target_table, self._options, self.user_notes)
+        source = CsvBatchReader(file, self._target_table, self._load_options, self.user_notes)
         return source.read_batches("\t" if found is Format.TSV else ",", scratch, self._on_progress)
 
     def read_in_memory_data(self, source: Any) -> Iterator[ColumnBatch]:
@@ -130,17 +130,17 @@ class TableSourceReader:
 
     def _read_parquet(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         # Only this format needs the memory and time of the import.
-        from raylite.router.features.files.tables.parquet_batches import ParquetFile  # noqa: PLC0415
+        from raylite.router.features.files.tables.parquet_batches import ParquetBatchReader  # noqa: PLC0415
 
         return self._yield_then_collect_user_notes(
-            ParquetFile(path, name, self._arrow_converter, advance).read_batches()
+            ParquetBatchReader(path, name, self._arrow_converter, advance).read_batches()
         )
 
     def _read_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         require_optional_dependency("reading an Excel workbook", "openpyxl")
         from raylite.router.features.files.tables.xlsx_batches import XlsxSource  # noqa: PLC0415 - as for Parquet
 
-        return XlsxSource(path, name, self._target_table, self._options, self.user_notes).read_batches(
+        return XlsxSource(path, name, self._target_table, self._load_options, self.user_notes).read_batches(
             advance
         )
 
@@ -152,7 +152,7 @@ class TableSourceReader:
         """Refuse an option that would have no effect on this source."""
         defaults = TableLoadOptions()
         for option, formats in _APPLICABLE_FORMATS_BY_OPTION.items():
-            if found not in formats and getattr(self._options, option) != getattr(defaults, option):
+            if found not in formats and getattr(self._load_options, option) != getattr(defaults, option):
                 raise ParameterError(f"the option `{option}` applies to {', '.join(formats)}, not to {what}")
 
 

@@ -13,7 +13,7 @@ from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features import vectors
 from raylite.policies.features.table_load import ColumnType, casefold_identifier
 from raylite.policies.query import Value
-from raylite.router.features.files.tables.options import TableLoadOptions, TargetType, quote_excerpt
+from raylite.router.features.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
 
 DESCRIBE_COLUMNS_SQL: Final = f"""
     SELECT name, type, dflt_value IS NOT NULL, hidden, name IN (
@@ -28,15 +28,15 @@ _SQLITE_AFFINITY_RULES: Final = (
     (("REAL", "FLOA", "DOUB"), ColumnType.REAL),
 )
 _DECLARED_TYPE_PATTERNS: Final = (
-    (re.compile(r"(?<!PO)INT(?!ERVAL)"), TargetType.INTEGER),
-    (re.compile(r"CHAR|CLOB|TEXT"), TargetType.TEXT),
-    (re.compile(r"BLOB|BINARY|BYTEA"), TargetType.BLOB),
-    (re.compile(r"REAL|FLOA|DOUB"), TargetType.REAL),
-    (re.compile(r"BOOL"), TargetType.BOOLEAN),
-    (re.compile(r"\b(?:DEC|DECIMAL|NUMERIC|NUMBER|MONEY)\b"), TargetType.NUMERIC),
-    (re.compile(r"^(?!ANY$)."), TargetType.OTHER),
+    (re.compile(r"(?<!PO)INT(?!ERVAL)"), TargetColumnType.INTEGER),
+    (re.compile(r"CHAR|CLOB|TEXT"), TargetColumnType.TEXT),
+    (re.compile(r"BLOB|BINARY|BYTEA"), TargetColumnType.BLOB),
+    (re.compile(r"REAL|FLOA|DOUB"), TargetColumnType.REAL),
+    (re.compile(r"BOOL"), TargetColumnType.BOOLEAN),
+    (re.compile(r"\b(?:DEC|DECIMAL|NUMERIC|NUMBER|MONEY)\b"), TargetColumnType.NUMERIC),
+    (re.compile(r"^(?!ANY$)."), TargetColumnType.OTHER),
 )
-"""Patterns that map a column's declared SQL type to the `TargetType` that loaded values are converted to.
+"""Patterns that map a column's declared SQL type to the `TargetColumnType` that loaded values are converted to.
 
 The first match counts, as in SQLite's rules of affinity.
 """
@@ -52,10 +52,10 @@ class Column(msgspec.Struct, frozen=True):
     has_vector_index: bool
 
     @property
-    def target_type(self) -> TargetType | None:
+    def target_type(self) -> TargetColumnType | None:
         """The type that loaded values are converted to, or None if the column has no declared type or is ANY."""
         if self.has_vector_index:
-            return TargetType.VECTOR
+            return TargetColumnType.VECTOR
         return next(
             (kind for pattern, kind in _DECLARED_TYPE_PATTERNS if pattern.search(self.declared_type.upper())),
             None,
@@ -91,7 +91,7 @@ class TargetTable:
         """Return the column of this name, or None if there is none."""
         return self.columns.get(casefold_identifier(name))
 
-    def target_type_for_column(self, name: str, options: TableLoadOptions) -> TargetType | None:
+    def target_type_for_column(self, name: str, options: TableLoadOptions) -> TargetColumnType | None:
         """Return the type that a source column must be converted to, or None if it is inferred from the values.
 
         The `types` option takes precedence over the column's declared type in the table.
@@ -108,7 +108,7 @@ class TargetTable:
             return not column.is_generated
         if self.columns:
             raise ParameterError(
-                f"table {quote_excerpt(self.table_name)} has no column {quote_excerpt(name)}; its columns are "
+                f"table {quote_for_message(self.table_name)} has no column {quote_for_message(name)}; its columns are "
                 f"{format_name_list([one.name for one in self.columns.values()])}",
                 "Add the column to the table, or rename or remove it in the source.",
             )
@@ -136,11 +136,11 @@ def check_column_names(names: Sequence[str]) -> None:
     for name in names:
         if not _is_valid_unicode_without_nul(name):
             raise ParameterError(
-                f"the column name {quote_excerpt(name)} has a NUL character or is not valid Unicode"
+                f"the column name {quote_for_message(name)} has a NUL character or is not valid Unicode"
             )
         if casefold_identifier(name) in seen:
             raise ParameterError(
-                f"the source has several columns named {quote_excerpt(name)}; SQLite ignores the case of names",
+                f"the source has several columns named {quote_for_message(name)}; SQLite ignores the case of names",
                 "Rename one of them.",
             )
         seen.add(casefold_identifier(name))
@@ -148,7 +148,7 @@ def check_column_names(names: Sequence[str]) -> None:
 
 def format_name_list(names: Sequence[str]) -> str:
     """Format column names as a shortened, comma-separated list for use in a message."""
-    return ", ".join(map(quote_excerpt, names[:_MAX_COLUMNS_IN_MESSAGE])) + (
+    return ", ".join(map(quote_for_message, names[:_MAX_COLUMNS_IN_MESSAGE])) + (
         ", ..." if len(names) > _MAX_COLUMNS_IN_MESSAGE else ""
     )
 

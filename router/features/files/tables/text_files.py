@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import BinaryIO, Final, TextIO
 
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.features.files.tables.options import quote_excerpt
-from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing_reader
+from raylite.router.features.files.tables.options import quote_for_message
+from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompress_if_gzip
 
 _READ_BLOCK_BYTES: Final = 1 << 20
 _FORMAT_DETECTION_BYTES: Final = 4096
@@ -43,12 +43,12 @@ _ENCODING_ERROR_ADVICE: Final = (
 class TextFile:
     """A text file to load into a table, which may be compressed with gzip.
 
-    `name` is the file's name in messages. The progress callback `advance` receives the file offset
+    `display_name` is the file's name in messages. The progress callback `advance` receives the file offset
     that was reached, and may raise to stop the load.
     """
 
-    def __init__(self, path: Path, name: str, advance: Callable[[int], None]) -> None:
-        self.path, self.name, self._on_progress = path, name, advance
+    def __init__(self, path: Path, display_name: str, advance: Callable[[int], None]) -> None:
+        self.path, self.display_name, self._on_progress = path, display_name, advance
         self._encoding = "utf-8"
         self._raw_file: BinaryIO | None = None
 
@@ -91,7 +91,7 @@ class TextFile:
             line = self._first_undecodable_line(self._encoding)
             encoding = self._encoding.removesuffix("-sig")
             raise ParameterError(
-                f"line {line} of {self.name} is not valid {encoding} text", _ENCODING_ERROR_ADVICE
+                f"line {line} of {self.display_name} is not valid {encoding} text", _ENCODING_ERROR_ADVICE
             ) from error
 
     def report_progress(self) -> None:
@@ -104,11 +104,13 @@ class TextFile:
         try:
             with self.path.open("rb") as raw:
                 self._raw_file = raw
-                yield decompressing_reader(raw)
+                yield decompress_if_gzip(raw)
         except GZIP_ERRORS as error:
-            raise ParameterError(f"the gzip file {self.name} is truncated or corrupt: {error}") from error
+            raise ParameterError(
+                f"the gzip file {self.display_name} is truncated or corrupt: {error}"
+            ) from error
         except OSError as error:
-            raise ParameterError(f"cannot read {self.name}: {error.strerror}") from error
+            raise ParameterError(f"cannot read {self.display_name}: {error.strerror}") from error
 
     def _first_undecodable_line(self, encoding: str) -> int:
         """Return the number of the first line that the encoding cannot decode, or 0 if there is none."""
@@ -137,7 +139,7 @@ class TextFile:
                     block.decode("cp1252", "replace")
                 ) or _UTF8_MULTIBYTE_PATTERN.search(block):
                     raise ParameterError(
-                        f"line {line} of {self.name} is not UTF-8 text{_encoding_guess_for_error(block)}",
+                        f"line {line} of {self.display_name} is not UTF-8 text{_encoding_guess_for_error(block)}",
                         _ENCODING_ERROR_ADVICE,
                     )
 
@@ -161,7 +163,7 @@ def _encoding_guess_for_error(block: bytes) -> str:
     lines = [one for one in block.splitlines() if not one.isascii()]
     for line in lines:
         with contextlib.suppress(UnicodeDecodeError):
-            return f", although other lines are, such as {quote_excerpt(line.decode())}"
+            return f", although other lines are, such as {quote_for_message(line.decode())}"
     try:
         from charset_normalizer import from_bytes  # noqa: PLC0415 - it is in an extra
     except ImportError:
@@ -169,6 +171,4 @@ def _encoding_guess_for_error(block: bytes) -> str:
     guess = from_bytes(b"\n".join(lines[:1000]), cp_isolation=_WINDOWS_ENCODINGS).best()
     if guess is None:
         return ""
-    return (
-        f"; the encoding may be {guess.encoding!r}, which gives {quote_excerpt(str(guess).splitlines()[0])}"
-    )
+    return f"; the encoding may be {guess.encoding!r}, which gives {quote_for_message(str(guess).splitlines()[0])}"

@@ -13,7 +13,7 @@ import msgspec
 from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded
-from raylite.policies.features.table_load import CHUNK_LENGTH_FIELD_BYTES, TableLoad
+from raylite.policies.features.table_load import CHUNK_LENGTH_FIELD_BYTES, BulkLoadTarget
 
 
 def append_row_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None]) -> None:
@@ -30,8 +30,8 @@ def append_row_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], N
             check()
 
 
-def append_table_metadata_trailer(path: Path, load: TableLoad) -> None:
-    """Complete the upload file by appending the `TableLoad`, which names the target table and its columns."""
+def append_table_metadata_trailer(path: Path, load: BulkLoadTarget) -> None:
+    """Complete the upload file by appending the `BulkLoadTarget`, which names the target table and its columns."""
     encoded = msgspec.msgpack.encode(load)
     with translate_temp_file_os_errors(path), path.open("ab") as file:
         file.writelines((encoded, len(encoded).to_bytes(CHUNK_LENGTH_FIELD_BYTES)))

@@ -13,7 +13,7 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import CHUNK_LENGTH_FIELD_BYTES, ColumnType
 from raylite.policies.query import Value
 from raylite.router.features.files.tables.batches import HEX_BLOB_PREFIX, ColumnValues, ValueKinds
-from raylite.router.features.files.tables.options import quote_excerpt
+from raylite.router.features.files.tables.options import quote_for_message
 
 Rows = Sequence[Sequence[Value]]
 
@@ -66,12 +66,12 @@ class JsonWriter:
     """Writes a table as a JSON array with one object for each row, or as JSON Lines if `as_lines` is set."""
 
     def __init__(self, file: BinaryIO, columns: Sequence[str], *, as_lines: bool) -> None:
-        self._file, self._columns, self._is_json_lines = file, columns, as_lines
+        self._file, self._column_names, self._is_json_lines = file, columns, as_lines
         self._has_written_rows = False
 
     def write(self, rows: Rows) -> None:
         """Write one JSON object for each row."""
-        objects = [dict(zip(self._columns, map(_to_json_value, row), strict=True)) for row in rows]
+        objects = [dict(zip(self._column_names, map(_to_json_value, row), strict=True)) for row in rows]
         if self._is_json_lines:
             self._file.write(msgspec.json.Encoder().encode_lines(objects))
         elif objects:
@@ -103,7 +103,7 @@ class ParquetWriter:
     """
 
     def __init__(self, file: BinaryIO, columns: dict[str, ColumnType], spool: BinaryIO) -> None:
-        self._file, self._columns, self._buffered_rows_temp_file = file, columns, spool
+        self._file, self._declared_types_by_column, self._buffered_rows_temp_file = file, columns, spool
         self._value_kinds_by_column = dict.fromkeys(columns, ValueKinds.NONE)
 
     def write(self, rows: Rows) -> None:
@@ -111,14 +111,14 @@ class ParquetWriter:
         if not rows:
             return
         columns = list(zip(*rows, strict=True))
-        for name, values in zip(self._columns, columns, strict=True):
+        for name, values in zip(self._declared_types_by_column, columns, strict=True):
             kinds = self._value_kinds_by_column[name] = (
                 self._value_kinds_by_column[name] | ColumnValues.from_values(values).value_kinds
             )
             if kinds and kinds.column_type is ColumnType.ANY:
                 found = [f"{one.name}".replace("LARGE_INTEGER", "INTEGER beyond 2^53") for one in kinds]
                 raise ParameterError(
-                    f"column {quote_excerpt(name)} has values of several types ({', '.join(found)}), "
+                    f"column {quote_for_message(name)} has values of several types ({', '.join(found)}), "
                     "but a Parquet column has one type",
                     "Export a view that uses CAST, or export as CSV or JSON.",
                 )
@@ -135,7 +135,7 @@ class ParquetWriter:
         }  # fmt: skip
         chosen = {
             name: self._value_kinds_by_column[name].column_type or declared
-            for name, declared in self._columns.items()
+            for name, declared in self._declared_types_by_column.items()
         }
         schema = pa.schema([(name, types.get(kind, pa.string())) for name, kind in chosen.items()])
         end = self._buffered_rows_temp_file.tell()

@@ -29,7 +29,7 @@ from raylite.router.features.files.tables.batches import (
 )
 from raylite.router.features.files.tables.csv_layout import CsvLayout
 from raylite.router.features.files.tables.notes import non_iso_date_warning
-from raylite.router.features.files.tables.options import TableLoadOptions, TargetType, quote_excerpt
+from raylite.router.features.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
 from raylite.router.features.files.tables.target import (
     TargetTable,
     check_column_count,
@@ -46,7 +46,12 @@ _NUMBER_FORMAT_LITERALS_PATTERN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].
 _ZERO_PADDED_FORMAT_PATTERN: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
 _NUMERIC_TEXT_PATTERN: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
 _TSV_SEPARATORS_TO_SPACES: Final = str.maketrans("\t\r\n\0", "    ")
-_NUMERIC_COLUMN_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC, TargetType.BOOLEAN)
+_NUMERIC_COLUMN_TYPES: Final = (
+    TargetColumnType.INTEGER,
+    TargetColumnType.REAL,
+    TargetColumnType.NUMERIC,
+    TargetColumnType.BOOLEAN,
+)
 
 
 class _NumberFormatKind(enum.Enum):
@@ -72,7 +77,7 @@ class XlsxSource:
     def __init__(
         self, path: Path, name: str, target: TargetTable, options: TableLoadOptions, notes: list[str]
     ) -> None:
-        self._path, self._file_name, self._target_table, self._load_options, self._user_notes = (
+        self._path, self._file_name, self._target_table, self._load_options, self._warnings_for_user = (
             path,
             name,
             target,
@@ -104,7 +109,7 @@ class XlsxSource:
                 return found[0]
             names = format_name_list([one.name for one in sheets])
             raise ParameterError(
-                f"{self._file_name} has no sheet {quote_excerpt(chosen)}; its sheets are {names}", advice
+                f"{self._file_name} has no sheet {quote_for_message(chosen)}; its sheets are {names}", advice
             )
         filled = [one for one in sheets if len(sheets) == 1 or self._sheet_has_data(one)]
         visible = [one for one in filled if not one.is_hidden] or filled
@@ -116,8 +121,8 @@ class XlsxSource:
             names = format_name_list([one.name for one in visible])
             raise ParameterError(f"{self._file_name} has several sheets with data: {names}", advice)
         if hidden := [one.name for one in filled if one is not visible[0]]:
-            self._user_notes.append(
-                f"Sheet {quote_excerpt(visible[0].name)} was loaded, but not the hidden {format_name_list(hidden)}."
+            self._warnings_for_user.append(
+                f"Sheet {quote_for_message(visible[0].name)} was loaded, but not the hidden {format_name_list(hidden)}."
             )
         return visible[0]
 
@@ -134,16 +139,19 @@ class XlsxSource:
         Return the column names by sheet column number, and the number of the first data row.
         """
         options = msgspec.structs.replace(self._load_options, delimiter="\t", quotes=False)
-        texts = {row[0].row: {one.column: self._cell_text(one) for one in row} for row in sample}
+        texts = {
+            row[0].row: {one.column: self._cell_text_for_header_detection(one) for one in row}
+            for row in sample
+        }
         texts = {number: row for number, row in texts.items() if any(map(str.strip, row.values()))}
         if not texts:
             raise ParameterError(
-                f"there is nothing to load, because sheet {quote_excerpt(sheet.name)} has no header or rows"
+                f"there is nothing to load, because sheet {quote_for_message(sheet.name)} has no header or rows"
             )
         top = _detect_header_and_columns(texts, options, self._target_table).preamble_line_count + 1
         if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
-            self._user_notes.append(
-                f"The table starts in row {top}. The text above it was skipped: {quote_excerpt(title)}."
+            self._warnings_for_user.append(
+                f"The table starts in row {top}. The text above it was skipped: {quote_for_message(title)}."
             )
         # Without its title, the table may start further to the right.
         table = {number: row for number, row in texts.items() if number >= top}
@@ -154,8 +162,8 @@ class XlsxSource:
         if options.header:
             header = [table[top].get(one, "") for one in numbers]
             if options.skip_lines is None and not self._target_table.column(header[0].strip()):
-                self._user_notes += csv_header.check_header_is_not_data(layout, self._file_name)
-            names = csv_header.column_names(header, self._target_table, self._user_notes)
+                self._warnings_for_user += csv_header.check_header_is_not_data(layout, self._file_name)
+            names = csv_header.column_names_from_header(header, self._target_table, self._warnings_for_user)
         else:
             known = sum(not one.is_generated for one in self._target_table.columns.values())
             if known >= numbers.stop - 1:  # a sheet does not store the empty cells at the ends of its rows
@@ -164,7 +172,7 @@ class XlsxSource:
         check_column_names(names)
         return dict(zip(numbers, names, strict=True)), top + options.header
 
-    def _cell_text(self, cell: Cell) -> str:
+    def _cell_text_for_header_detection(self, cell: Cell) -> str:
         """Return a cell's value as text for header detection, with dates and times in ISO 8601."""
         value = cell.value
         if type(value) in (int, float) and (form := _classify_number_format(cell.number_format)) in (
@@ -185,7 +193,8 @@ class XlsxSource:
         for row in rows:
             if outside := [one for one in row if one.column not in names and str(one.value).strip()]:
                 raise ParameterError(
-                    f"cell {outside[0].reference} of {self._file_name} has {quote_excerpt(str(outside[0].value))}, "
+                    f"cell {outside[0].a1_reference} of {self._file_name} "
+                    f"has {quote_for_message(str(outside[0].value))}, "
                     "but is outside the table's columns",
                     "Give its column a name in the header, or clear the cell.",
                 )
@@ -193,7 +202,8 @@ class XlsxSource:
             if not any(str(one.value).strip() for one in cells):
                 continue
             last = {
-                one.column: self._convert_cell(one, names[one.column], wanted[one.column]) for one in cells
+                one.column: self._cell_to_sqlite_value(one, names[one.column], wanted[one.column])
+                for one in cells
             }
             block.append(last)
             size += sum(len(one) for one in last.values() if type(one) is str)
@@ -204,9 +214,11 @@ class XlsxSource:
                 yield _rows_to_column_batch(block, names)
                 block, size = [], 0
         yield _rows_to_column_batch(block, names)
-        self._user_notes += csv_header.warnings_about_totals_row([str(last.get(one, "")) for one in names])
+        self._warnings_for_user += csv_header.warnings_about_totals_row(
+            [str(last.get(one, "")) for one in names]
+        )
 
-    def _convert_cell(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
+    def _cell_to_sqlite_value(self, cell: Cell, name: str, wanted: TargetColumnType | None) -> Value:
         value = cell.value
         if cell.is_formula and self._workbook.needs_recalculation:
             self._warn_once_about_column(
@@ -220,14 +232,14 @@ class XlsxSource:
                 note := non_iso_date_warning(name, value)
             ):
                 self._warned_column_problems.add((name, "date"))
-                self._user_notes.append(note)
+                self._warnings_for_user.append(note)
             if wanted is None and _NUMERIC_TEXT_PATTERN.fullmatch(value):
                 self._warn_once_about_column(
                     cell, name, "has text that looks like a number, which stays text", value
                 )
             return value
         if isinstance(value, bool):
-            return str(value).upper() if wanted is TargetType.TEXT else int(value)
+            return str(value).upper() if wanted is TargetColumnType.TEXT else int(value)
         if isinstance(value, dt.timedelta):
             self._warn_once_about_column(cell, name, "has durations, which were stored in seconds")
             return value.total_seconds()
@@ -235,7 +247,7 @@ class XlsxSource:
             return _format_iso_date_or_time(value, _classify_number_format(cell.number_format))
         return self._convert_numeric_cell(cell, name, wanted)
 
-    def _convert_numeric_cell(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
+    def _convert_numeric_cell(self, cell: Cell, name: str, wanted: TargetColumnType | None) -> Value:
         """Return a numeric cell as a number, or as the date, time or text that its format displays."""
         value: float = cell.value
         form = _classify_number_format(cell.number_format)
@@ -270,7 +282,7 @@ class XlsxSource:
 
     def _serial_date_to_iso(self, number: float, form: _NumberFormatKind) -> str | None:
         """Convert an Excel serial date to ISO 8601 text. Return None if the number is not a valid date or time."""
-        epoch = self._workbook.date_epoch
+        epoch = self._workbook.serial_date_epoch
         if number < 0 or (number // 1 == _EXCEL_1900_LEAP_DAY_SERIAL and epoch == WINDOWS_EPOCH):
             return None
         try:
@@ -288,21 +300,21 @@ class XlsxSource:
     def _warn_once_about_column(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
         if (name, text) not in self._warned_column_problems:
             self._warned_column_problems.add((name, text))
-            value = "" if example is None else f"{quote_excerpt(str(example))} in "
-            self._user_notes.append(
-                f"Column {quote_excerpt(name)} {text}, such as {value}cell {cell.reference}."
+            value = "" if example is None else f"{quote_for_message(str(example))} in "
+            self._warnings_for_user.append(
+                f"Column {quote_for_message(name)} {text}, such as {value}cell {cell.a1_reference}."
             )
 
     def _warn_about_merged_and_hidden_cells(self, sheet: Sheet, names: dict[int, str], top: int) -> None:
         for number, name in names.items():
-            cells = sheet.merged_ranges.get(get_column_letter(number), "")
+            cells = sheet.last_merged_range_by_column.get(get_column_letter(number), "")
             if (last_row := re.search(r"\d{1,7}$", cells)) and int(last_row[0]) >= top:
-                self._user_notes.append(
-                    f"Column {quote_excerpt(name)} has merged cells, such as "
-                    f"{quote_excerpt(cells)}. Only the first has the value."
+                self._warnings_for_user.append(
+                    f"Column {quote_for_message(name)} has merged cells, such as "
+                    f"{quote_for_message(cells)}. Only the first has the value."
                 )
         if sheet.hidden_row_count:
-            self._user_notes.append(
+            self._warnings_for_user.append(
                 f"Hidden or filtered rows were loaded like any row: {sheet.hidden_row_count:,}."
             )
 

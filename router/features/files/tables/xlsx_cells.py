@@ -24,7 +24,7 @@ from openpyxl.xml.constants import ARC_CONTENT_TYPES, ARC_STYLE, SHARED_STRINGS,
 
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, ParameterError
-from raylite.router.features.files.tables.options import quote_excerpt
+from raylite.router.features.files.tables.options import quote_for_message
 
 _SHEET_XML_NAMESPACE: Final = f"{{{SHEET_MAIN_NS}}}"
 _READ_BLOCK_BYTES: Final = 64 << 10
@@ -61,23 +61,23 @@ class Cell(NamedTuple):
     is_formula: bool
 
     @property
-    def reference(self) -> str:
+    def a1_reference(self) -> str:
         """The cell's address, such as B7."""
         return f"{get_column_letter(self.column)}{self.row}"
 
 
 class Sheet:
-    """An Excel worksheet. `hidden_row_count` and `merged_ranges` are complete once its rows are read.
+    """An Excel worksheet. `hidden_row_count` and `last_merged_range_by_column` are complete once its rows are read.
 
     Attributes:
-        merged_ranges: Maps a column's letters to the last range of merged cells that starts in that
+        last_merged_range_by_column: Maps a column's letters to the last range of merged cells that starts in that
             column, such as "B" to "B7:C9".
     """
 
     def __init__(self, name: str, part: str, is_hidden: bool) -> None:
         self.name, self.path_in_archive, self.is_hidden = name, part, is_hidden
         self.hidden_row_count = 0
-        self.merged_ranges: dict[str, str] = {}
+        self.last_merged_range_by_column: dict[str, str] = {}
 
 
 @contextlib.contextmanager
@@ -96,7 +96,7 @@ class Workbook:
     """An open Excel workbook. Its shared strings stay in memory, because cells refer to them by index.
 
     Attributes:
-        date_epoch: The day from which the workbook's serial dates count.
+        serial_date_epoch: The day from which the workbook's serial dates count.
         needs_recalculation: Whether the file asks for its formulas to be recalculated when it is opened.
     """
 
@@ -117,7 +117,7 @@ class Workbook:
             if part.ContentType.endswith(".main+xml"):
                 self._check_uncompressed_size(part.PartName.lstrip("/"), _MAX_XML_ELEMENT_BYTES)
         reader.read_workbook()
-        self.date_epoch = reader.wb.epoch
+        self.serial_date_epoch = reader.wb.epoch
         self.needs_recalculation = bool(
             _RECALCULATE_ON_LOAD_PATTERN.search(self._zip_file.read(reader.parser.workbook_part_name))
         )
@@ -146,7 +146,7 @@ class Workbook:
             ):
                 if element.tag == f"{_SHEET_XML_NAMESPACE}mergeCell":
                     cells = element.get("ref", "")
-                    sheet.merged_ranges[cells.partition(":")[0].rstrip("0123456789")] = cells
+                    sheet.last_merged_range_by_column[cells.partition(":")[0].rstrip("0123456789")] = cells
                 elif element.tag == f"{_SHEET_XML_NAMESPACE}row":
                     number, parsed = parser.parse_row(element)
                     parser.row_dimensions.clear()
@@ -172,7 +172,7 @@ class Workbook:
         has_empty_result = stored_type == "str" and element.find(f"{_SHEET_XML_NAMESPACE}v") is not None
         if value is None and is_formula and not has_empty_result:
             raise ParameterError(
-                f"cell {cell.reference} in sheet {quote_excerpt(sheet.name)} of "
+                f"cell {cell.a1_reference} in sheet {quote_for_message(sheet.name)} of "
                 f"{self._file_name} has a formula without a result",
                 "Open the file in Excel or LibreOffice and save it, so that the formulas are calculated.",
             )
@@ -251,7 +251,7 @@ class Workbook:
             limit_bytes, max(_MAX_XML_ELEMENT_BYTES, limits.MAX_EXCEL_COMPRESSION_RATIO * info.compress_size)
         )
         if info.file_size > limit_bytes:
-            what = f"the uncompressed size of {quote_excerpt(part)} in {self._file_name}"
+            what = f"the uncompressed size of {quote_for_message(part)} in {self._file_name}"
             raise LimitExceeded(what, info.file_size, limit_bytes, "bytes", "Save the sheet as CSV.")
         return info.file_size
 

@@ -14,7 +14,7 @@ from raylite.actors.platform.stop import CancellationToken
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NoQuorum, NoReply, NotPrimary, Unreachable
-from raylite.policies.features.transfer import CloseTransfer, TransferReply, TransferRequest
+from raylite.policies.features.transfer import CloseTransferRequest, TransferReply, TransferRequest
 from raylite.policies.query import Failure, Mode, Query, Statement, error_from_failure
 from raylite.router.query.router import Router
 
@@ -97,8 +97,8 @@ class ImportedFile(msgspec.Struct, frozen=True):
 class TransferRequestSender:
     """Sends the requests of one export or import to one primary or replica, until the transfer's deadline."""
 
-    def __init__(self, router: Router, actor: str, stop: CancellationToken) -> None:
-        self.router, self.actor, self.cancellation_token = router, actor, stop
+    def __init__(self, router: Router, target_actor_name: str, stop: CancellationToken) -> None:
+        self.router, self.target_actor_name, self.cancellation_token = router, target_actor_name, stop
 
     async def send_read_only_request(self, request: TransferRequest, kind: type[ResultT]) -> ResultT:
         """Send a request that changes no data, and return the response.
@@ -108,10 +108,12 @@ class TransferRequestSender:
         try:
             reply = await self.send(request)
         except NoReply as error:
-            raise Unreachable(f"the file transfer with {self.actor} failed", error.reason) from error
+            raise Unreachable(
+                f"the file transfer with {self.target_actor_name} failed", error.reason
+            ) from error
         if not isinstance(reply, kind):
             reason = f"unexpected response {type(reply).__name__} to the request {type(request).__name__}"
-            raise Unreachable(self.actor, reason)
+            raise Unreachable(self.target_actor_name, reason)
         return reply
 
     async def send(self, request: TransferRequest, seconds: float | None = None) -> TransferReply | None:
@@ -126,7 +128,7 @@ class TransferRequestSender:
             if seconds is None
             else seconds
         )
-        return await self.router.send_transfer_request(self.actor, request, given)
+        return await self.router.send_transfer_request(self.target_actor_name, request, given)
 
 
 async def run_transfer_with_restarts(
@@ -163,7 +165,7 @@ async def close_transfer_on_exit(peer: TransferRequestSender, transfer: str) -> 
         yield
     finally:
         request = peer.router.send_transfer_request(
-            peer.actor, CloseTransfer(transfer), _CLOSE_TRANSFER_TIMEOUT_SECONDS
+            peer.target_actor_name, CloseTransferRequest(transfer), _CLOSE_TRANSFER_TIMEOUT_SECONDS
         )
         with contextlib.suppress(Error):  # the actor abandons an idle transfer by itself
             await asyncio.shield(request)

@@ -19,7 +19,7 @@ import msgspec
 
 from raylite.actors.features.files.functions import register_functions_used_in_schemas
 from raylite.actors.features.vectors.files import remove_vector_indexes
-from raylite.actors.sqlite.apsw_types import Connection, typed_connection
+from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.errors import translate_error
 from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
 from raylite.policies.features.vectors import (
@@ -30,7 +30,7 @@ from raylite.policies.features.vectors import (
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import TokenKind, quote_identifier, tokens_of_kinds
 from raylite.router.features.files.transfer.formats import DumpSelection
-from raylite.router.features.files.transfer.literals import sql_literal, text_literal
+from raylite.router.features.files.transfer.literals import format_sql_literal, format_sql_text_literal
 
 _TABLE_DEFINITIONS_SQL: Final = (
     "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
@@ -44,22 +44,22 @@ _SQLITE_SEQUENCE_TABLE: Final = "sqlite_sequence"
 _SQLITE_STAT1_TABLE: Final = "sqlite_stat1"
 """The only statistics table that is dumped. The others exist only in some builds of SQLite."""
 _CREATE_UNIQUE_INDEX_PREFIX: Final = "CREATE UNIQUE INDEX"
-_ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
+_ROWID_COLUMN_ALIASES: Final = ("rowid", "_rowid_", "oid")
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 
 
 class _DumpedTable(NamedTuple):
-    """A table to include in an SQL dump. `kind` is `table`, `virtual` or `shadow`."""
+    """A table to include in an SQL dump. `sqlite_table_type` is `table`, `virtual` or `shadow`."""
 
     name: str
     sql: str
-    kind: str
+    sqlite_table_type: str
     has_rowid: bool
 
     @property
     def shadow_owner_or_own_name(self) -> str:
         """The name of the virtual table that owns this shadow table, or else this table's own name."""
-        return self.name.rpartition("_")[0] if self.kind == "shadow" else self.name
+        return self.name.rpartition("_")[0] if self.sqlite_table_type == "shadow" else self.name
 
 
 def dump_database(
@@ -81,12 +81,12 @@ def dump_database(
     """
     # A read-only connection would not evaluate CHECK constraints.
     opened = apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READWRITE)
-    connection = typed_connection(opened)
+    connection = cast_to_typed_connection(opened)
     try:
         register_functions_used_in_schemas(opened)
         connection.set_progress_handler(should_stop, _VM_STEPS_PER_PROGRESS_CALLBACK)
         indexes = remove_vector_indexes(connection) or []
-        yield from _dump_statements(connection, selection)
+        yield from _dump_schema_and_rows(connection, selection)
         yield from _vector_index_statements(indexes, selection)
     except apsw.InterruptError as error:
         raise Interrupted("the export") from error
@@ -96,10 +96,10 @@ def dump_database(
         connection.close(True)
 
 
-def _dump_statements(connection: Connection, selection: DumpSelection) -> Iterator[str]:
-    tables = _selected_tables(connection, selection)
-    stored = [one for one in tables if one.kind != "virtual"]
-    virtual = [one for one in tables if one.kind == "virtual"]
+def _dump_schema_and_rows(connection: Connection, selection: DumpSelection) -> Iterator[str]:
+    tables = _find_tables_to_dump(connection, selection)
+    stored = [one for one in tables if one.sqlite_table_type != "virtual"]
+    virtual = [one for one in tables if one.sqlite_table_type == "virtual"]
     others = [
         _terminate_with_semicolon(str(sql))
         for table, sql in connection.execute(_INDEXES_TRIGGERS_VIEWS_SQL)
@@ -121,15 +121,15 @@ def _dump_statements(connection: Connection, selection: DumpSelection) -> Iterat
     if selection.includes_rows:
         for table in stored:
             # A full-text index can refer to the rowids of an ordinary table.
-            yield from _insert_statements(connection, table, keeps_rowids=bool(virtual))
-        yield from _autoincrement_statements(connection, stored)
+            yield from _dump_rows_as_inserts(connection, table, keeps_rowids=bool(virtual))
+        yield from _dump_autoincrement_counters(connection, stored)
         yield from _virtual_table_statements(virtual)
     if violates_checks:
         yield "PRAGMA ignore_check_constraints=OFF;"
     yield from (one for one in others if not one.startswith(_CREATE_UNIQUE_INDEX_PREFIX))
 
 
-def _selected_tables(connection: Connection, selection: DumpSelection) -> list[_DumpedTable]:
+def _find_tables_to_dump(connection: Connection, selection: DumpSelection) -> list[_DumpedTable]:
     kinds = {
         name: (str(kind), not without_rowid)
         for name, kind, without_rowid in connection.execute(_PRAGMA_TABLE_LIST_SQL)
@@ -147,12 +147,16 @@ def _selected_tables(connection: Connection, selection: DumpSelection) -> list[_
             table.name == _SQLITE_STAT1_TABLE and selection.includes_schema
         ):
             continue
-        if table.kind == "shadow" and selection.includes_table(table.shadow_owner_or_own_name):
+        if table.sqlite_table_type == "shadow" and selection.includes_table(table.shadow_owner_or_own_name):
             if selection.includes_rows:  # otherwise CREATE VIRTUAL TABLE creates it
                 selected.append(table)
         elif selection.includes_table(table.name):
             selected.append(table)
-            if table.kind == "virtual" and selection.includes_rows and not selection.includes_schema:
+            if (
+                table.sqlite_table_type == "virtual"
+                and selection.includes_rows
+                and not selection.includes_schema
+            ):
                 raise NotAllowed(
                     f"exporting the rows of the virtual table {table.name!r} without its schema",
                     "Include the schema, or select only ordinary tables.",
@@ -235,10 +239,10 @@ def _vector_index_statements(
         yield f"{INDEX_DDL_REQUESTS_SCHEMA_SQL};"
     for index in selected:
         values = msgspec.structs.astuple(index if selection.includes_rows else index.as_untrained_request())
-        yield f"INSERT OR REPLACE INTO {INDEX_DDL_REQUESTS_TABLE} VALUES({','.join(map(sql_literal, values))});"
+        yield f"INSERT OR REPLACE INTO {INDEX_DDL_REQUESTS_TABLE} VALUES({','.join(map(format_sql_literal, values))});"
 
 
-def _autoincrement_statements(connection: Connection, tables: Sequence[_DumpedTable]) -> Iterator[str]:
+def _dump_autoincrement_counters(connection: Connection, tables: Sequence[_DumpedTable]) -> Iterator[str]:
     """Yield the SQL that restores the AUTOINCREMENT counters of these tables, and of no others."""
     if not list(connection.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (_SQLITE_SEQUENCE_TABLE,))):
         return
@@ -249,16 +253,18 @@ def _autoincrement_statements(connection: Connection, tables: Sequence[_DumpedTa
         if row[0] in selected
     ]
     if counters:
-        counted_tables = ", ".join(sql_literal(name) for name, _ in counters)
+        counted_tables = ", ".join(format_sql_literal(name) for name, _ in counters)
         yield f"DELETE FROM {_SQLITE_SEQUENCE_TABLE} WHERE name IN ({counted_tables});"
     for name, counter in counters:
         yield (
             f'INSERT INTO "{_SQLITE_SEQUENCE_TABLE}" ("name","seq") '
-            f"VALUES({sql_literal(name)},{sql_literal(counter)});"
+            f"VALUES({format_sql_literal(name)},{format_sql_literal(counter)});"
         )
 
 
-def _insert_statements(connection: Connection, table: _DumpedTable, *, keeps_rowids: bool) -> Iterator[str]:
+def _dump_rows_as_inserts(
+    connection: Connection, table: _DumpedTable, *, keeps_rowids: bool
+) -> Iterator[str]:
     columns = list(connection.execute("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", (table.name,)))
     names = [str(name) for name, is_generated, _ in columns if not is_generated]
     if keeps_rowids and table.has_rowid and table.name != _SQLITE_STAT1_TABLE:
@@ -267,7 +273,7 @@ def _insert_statements(connection: Connection, table: _DumpedTable, *, keeps_row
             connection.execute(index, (table.name,))
         )
         taken = {str(name).lower() for name, *_ in columns}
-        names[:0] = [] if has_alias else [one for one in _ROWID_NAMES if one not in taken][:1]
+        names[:0] = [] if has_alias else [one for one in _ROWID_COLUMN_ALIASES if one not in taken][:1]
     insert = f"INSERT INTO {quote_identifier(table.name)} ({','.join(map(quote_identifier, names))}) VALUES("
     # Text is read as bytes, because it need not be valid UTF-8. A blob is read as hexadecimal text.
     values = ",".join(
@@ -284,5 +290,5 @@ def _dumped_value_to_sql_literal(value: Value) -> str:
     That SELECT returns TEXT as `bytes`, because it need not be valid UTF-8, and a BLOB as a hex `str`.
     """
     if isinstance(value, bytes):
-        return text_literal(value)
-    return f"X'{value}'" if isinstance(value, str) else sql_literal(value)
+        return format_sql_text_literal(value)
+    return f"X'{value}'" if isinstance(value, str) else format_sql_literal(value)

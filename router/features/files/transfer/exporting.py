@@ -16,11 +16,11 @@ from raylite.actors.platform.transfer_files import compute_file_digest, translat
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unavailable, Unreachable
 from raylite.policies.features.transfer import (
-    ExportPart,
-    OpenExport,
-    ReadExport,
+    ExportedFilePart,
+    ReadExportPartRequest,
+    StartExportRequest,
     TransferFormat,
-    TransferOpened,
+    TransferOpenedReply,
 )
 from raylite.policies.sql.splitting import EXPORT_END_MARK, EXPORT_START_MARK
 from raylite.router.features.files.transfer.common import (
@@ -82,7 +82,9 @@ class Exporter:
                 await run_on_thread(partial(self._make_sqlite_file_portable, image), self._cancellation_token)
             if has_gzip_suffix(path):
                 plain, ready = ready, destination.new_temporary_path()
-                await run_on_thread(partial(self._gzip_file, plain, ready), self._cancellation_token)
+                await run_on_thread(
+                    partial(self._compress_file_with_gzip, plain, ready), self._cancellation_token
+                )
             size = await run_on_thread(partial(destination.move_into_place, ready), self._cancellation_token)
         return Exported(str(path), size, bookmark, actor)
 
@@ -94,7 +96,7 @@ class Exporter:
         last: Error = Unreachable(
             f"database {self._router.name!r}", "no primary or replica is available for the export"
         )
-        for actor in await self._router.nearest_actors():
+        for actor in await self._router.get_actors_nearest_first():
             try:
                 return actor, await self._download_and_verify_snapshot(
                     TransferRequestSender(self._router, actor, self._cancellation_token), image
@@ -104,39 +106,46 @@ class Exporter:
         raise last
 
     async def _download_and_verify_snapshot(self, peer: TransferRequestSender, image: Path) -> str:
-        request = OpenExport(self._database_id, self._min_bookmark, self._cancellation_token.seconds_left)
-        opened = await peer.send_read_only_request(request, TransferOpened)
+        request = StartExportRequest(
+            self._database_id, self._min_bookmark, self._cancellation_token.seconds_left
+        )
+        opened = await peer.send_read_only_request(request, TransferOpenedReply)
         async with close_transfer_on_exit(peer, opened.transfer_id):
             digest = await self._wait_for_server_snapshot_file(peer, opened)
             await self._download_snapshot_parts(peer, opened, image)
         await run_on_thread(
-            partial(self._verify_download_digest, peer.actor, image, digest), self._cancellation_token
+            partial(self._verify_download_digest, peer.target_actor_name, image, digest),
+            self._cancellation_token,
         )
         return opened.bookmark
 
     async def _wait_for_server_snapshot_file(
-        self, peer: TransferRequestSender, opened: TransferOpened
+        self, peer: TransferRequestSender, opened: TransferOpenedReply
     ) -> str:
         """Wait until the server has copied the snapshot to its disk, and return the file's digest."""
         while True:
             part = await peer.send_read_only_request(
-                ReadExport(opened.transfer_id, opened.file_bytes), ExportPart
+                ReadExportPartRequest(opened.transfer_id, opened.file_bytes), ExportedFilePart
             )
-            self._on_progress(Step("copying on the server", part.copied_bytes, opened.file_bytes))
+            self._on_progress(
+                Step("copying on the server", part.snapshot_bytes_copied_so_far, opened.file_bytes)
+            )
             if part.file_digest:
                 return part.file_digest
 
     async def _download_snapshot_parts(
-        self, peer: TransferRequestSender, opened: TransferOpened, image: Path
+        self, peer: TransferRequestSender, opened: TransferOpenedReply, image: Path
     ) -> None:
         done = 0
 
         async def read(offset: int) -> None:
             nonlocal done
-            part = await peer.send_read_only_request(ReadExport(opened.transfer_id, offset), ExportPart)
+            part = await peer.send_read_only_request(
+                ReadExportPartRequest(opened.transfer_id, offset), ExportedFilePart
+            )
             if len(part.data) != min(limits.TRANSFER_PART_BYTES, opened.file_bytes - offset):
                 reason = f"the export chunk at offset {offset} has the wrong size ({len(part.data)} bytes)"
-                raise Unreachable(peer.actor, reason)
+                raise Unreachable(peer.target_actor_name, reason)
             await run_on_thread(partial(_write_at_offset, image, part.data, offset))
             done += len(part.data)
             self._on_progress(Step("fetching", done, opened.file_bytes))
@@ -173,7 +182,7 @@ class Exporter:
         sqlite_files.drop_change_feed(image)
         sqlite_files.replace_vector_indexes_with_definitions(image, self._cancellation_token)
 
-    def _gzip_file(self, source: Path, target: Path) -> None:
+    def _compress_file_with_gzip(self, source: Path, target: Path) -> None:
         with (
             translate_temp_file_os_errors(target),
             source.open("rb") as plain,

@@ -21,15 +21,15 @@ from raylite.policies.errors import (
 )
 from raylite.policies.features.transfer import (
     UNNAMED_IMPORT_FILE_DISPLAY_NAME,
-    ImportCommitted,
+    ImportCommittedReply,
     ImportProgress,
-    OpenImport,
-    RunImport,
+    ImportProgressRequest,
+    RunImportRequest,
+    StartImportUploadRequest,
     TransferFormat,
-    TransferOpened,
+    TransferOpenedReply,
     TransferReply,
-    WatchImport,
-    WriteImport,
+    UploadImportPartRequest,
 )
 from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.common import (
@@ -74,10 +74,10 @@ class Importer:
         )
         return ImportedFile(
             str(path), size, found.statement_count, found.bookmark, found.served_by,
-            found.changes, found.rows_read, found.last_row_id, found.database_bytes, found.region,
+            found.changed_row_count, found.rows_read, found.last_row_id, found.database_bytes, found.primary_region,
         )  # fmt: skip
 
-    async def run_with_statement_results(self, path: Path) -> ImportCommitted:
+    async def run_with_statement_results(self, path: Path) -> ImportCommittedReply:
         """Import a file in one transaction, and return the primary's response with the statements' results."""
         _, found = await self._prepare_and_import_file(
             path, pipes.input_name_for_errors(path), keeps_results=True
@@ -86,7 +86,7 @@ class Importer:
 
     async def _prepare_and_import_file(
         self, path: Path, name: str, *, keeps_results: bool
-    ) -> tuple[int, ImportCommitted]:
+    ) -> tuple[int, ImportCommittedReply]:
         """Prepare, upload and apply a file. Return its decompressed size, and the primary's response."""
         stop = self._cancellation_token
         with temporary_folder() as folder:
@@ -110,7 +110,7 @@ class Importer:
         name: str = UNNAMED_IMPORT_FILE_DISPLAY_NAME,
         *,
         keeps_results: bool = False,
-    ) -> ImportCommitted:
+    ) -> ImportCommittedReply:
         """Upload a file without converting it, have the primary import it, and return the primary's response.
 
         Error messages call the file `name`. With `keeps_results`, the response has the statements' results.
@@ -120,14 +120,16 @@ class Importer:
         )
         name = name.encode(errors="replace").decode()
 
-        async def attempt() -> ImportCommitted:
-            peer = TransferRequestSender(self._router, await self._router.primary(), self._cancellation_token)
+        async def attempt() -> ImportCommittedReply:
+            peer = TransferRequestSender(
+                self._router, await self._router.get_primary_actor_name(), self._cancellation_token
+            )
             opened = await peer.send_read_only_request(
-                OpenImport(self._database_id, kind, size), TransferOpened
+                StartImportUploadRequest(self._database_id, kind, size), TransferOpenedReply
             )
             async with close_transfer_on_exit(peer, opened.transfer_id):
                 await self._upload_file_parts(peer, opened, path)
-                request = RunImport(
+                request = RunImportRequest(
                     opened.transfer_id, digest, self._cancellation_token.seconds_left, name, keeps_results
                 )
                 return await self._apply_uploaded_file(peer, request, size)
@@ -137,7 +139,7 @@ class Importer:
         )
 
     async def _upload_file_parts(
-        self, peer: TransferRequestSender, opened: TransferOpened, path: Path
+        self, peer: TransferRequestSender, opened: TransferOpenedReply, path: Path
     ) -> None:
         done = 0
 
@@ -145,9 +147,11 @@ class Importer:
             nonlocal done
             data = await run_on_thread(partial(_read_upload_part, path, offset), self._cancellation_token)
             try:
-                await peer.send(WriteImport(opened.transfer_id, offset, data))
+                await peer.send(UploadImportPartRequest(opened.transfer_id, offset, data))
             except NoReply as error:
-                raise Unreachable(f"cannot upload the import file to {peer.actor}", error.reason) from error
+                raise Unreachable(
+                    f"cannot upload the import file to {peer.target_actor_name}", error.reason
+                ) from error
             done += len(data)
             self._on_progress(Step("sending", done, opened.file_bytes))
 
@@ -156,8 +160,8 @@ class Importer:
         )
 
     async def _apply_uploaded_file(
-        self, peer: TransferRequestSender, request: RunImport, size: int
-    ) -> ImportCommitted:
+        self, peer: TransferRequestSender, request: RunImportRequest, size: int
+    ) -> ImportCommittedReply:
         """Have the primary import the uploaded file, and return its response.
 
         Raise `OutcomeUnknown` if the response is lost, because the import may have committed.
@@ -176,15 +180,17 @@ class Importer:
         finally:
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
-        if not isinstance(reply, ImportCommitted):
-            reason = f"{peer.actor} sent an unexpected response to the import ({type(reply).__name__})"
+        if not isinstance(reply, ImportCommittedReply):
+            reason = (
+                f"{peer.target_actor_name} sent an unexpected response to the import ({type(reply).__name__})"
+            )
             raise OutcomeUnknown(self._router.name, reason)
         return reply
 
     async def _report_progress(
         self,
         peer: TransferRequestSender,
-        request: RunImport,
+        request: RunImportRequest,
         size: int,
         running: asyncio.Future[TransferReply | None],
     ) -> None:
@@ -193,7 +199,7 @@ class Importer:
         Return early if `running`, the import request, completes.
         """
         asked = asyncio.ensure_future(
-            peer.send_read_only_request(WatchImport(request.transfer_id), ImportProgress)
+            peer.send_read_only_request(ImportProgressRequest(request.transfer_id), ImportProgress)
         )
         try:
             await asyncio.wait((asked, running), return_when=asyncio.FIRST_COMPLETED)
@@ -221,4 +227,4 @@ def _read_upload_part(path: Path, offset: int) -> bytes:
 def _snapshot_sqlite_file(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
     from raylite.router.features.files.transfer import sqlite_files  # noqa: PLC0415 - it imports SQLite
 
-    sqlite_files.copy_database(path, name, target, stop)
+    sqlite_files.copy_database_for_import(path, name, target, stop)

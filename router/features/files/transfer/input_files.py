@@ -21,7 +21,7 @@ from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.sql.splitting import read_sql_file_statements
 from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.formats import detect_import_format
-from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing_reader
+from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompress_if_gzip
 
 _READ_BLOCK_BYTES: Final = 1 << 20
 
@@ -117,24 +117,24 @@ class _DecompressedInput:
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._file_name = name
         with _translate_input_file_errors(name):
-            self._file = decompressing_reader(file)
+            self._file = decompress_if_gzip(file)
             self._first_block = self._file.read(_READ_BLOCK_BYTES)
         # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
-        self._encoding = json.detect_encoding(self._first_block)
-        self.file_format = detect_import_format(name, self._first_block, self._encoding)
-        self.can_upload_unchanged = self._file is file and self._encoding.startswith("utf-8")
+        self._text_encoding = json.detect_encoding(self._first_block)
+        self.file_format = detect_import_format(name, self._first_block, self._text_encoding)
+        self.can_upload_unchanged = self._file is file and self._text_encoding.startswith("utf-8")
 
     def read_blocks(self) -> Iterator[bytes]:
         """Yield the content, with text converted to UTF-8."""
-        is_utf8 = self._encoding.startswith("utf-8")
-        decoder, block, line = codecs.getincrementaldecoder(self._encoding)(), self._first_block, 1
+        is_utf8 = self._text_encoding.startswith("utf-8")
+        decoder, block, line = codecs.getincrementaldecoder(self._text_encoding)(), self._first_block, 1
         while True:
             try:
                 converted = block if is_utf8 else decoder.decode(block, final=not block).encode()
             except UnicodeDecodeError as error:
                 line += error.object[: error.start].decode(error.encoding, "ignore").count("\n")
                 raise ParameterError(
-                    f"line {line} of {self._file_name} is not valid {self._encoding.upper()}: {error.reason}",
+                    f"line {line} of {self._file_name} is not valid {self._text_encoding.upper()}: {error.reason}",
                     "Check that the file is complete, and save it as UTF-8.",
                 ) from None
             if not block:

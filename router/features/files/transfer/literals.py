@@ -14,7 +14,7 @@ Longer text is written in hexadecimal, to stay within the size limit of a value.
 """
 
 
-def sql_literal(value: Value) -> str:
+def format_sql_literal(value: Value) -> str:
     """Format a SQLite value as a single-line SQL expression."""
     match value:
         case None:
@@ -26,10 +26,10 @@ def sql_literal(value: Value) -> str:
         case bytes():
             return f"X'{value.hex()}'"
         case str():
-            return text_literal(value.encode())
+            return format_sql_text_literal(value.encode())
 
 
-def text_literal(data: bytes) -> str:
+def format_sql_text_literal(data: bytes) -> str:
     """Return SQL for a TEXT value with these bytes, which need not be valid UTF-8."""
     try:
         value = data.decode()

@@ -30,7 +30,7 @@ def open_gzip_writer(file: BinaryIO) -> BinaryIO:
     return cast("BinaryIO", gzip.GzipFile("", "wb", _GZIP_LEVEL, file, mtime=0))
 
 
-def decompressing_reader(file: BinaryIO) -> BinaryIO:
+def decompress_if_gzip(file: BinaryIO) -> BinaryIO:
     """Return a reader of the content of a gzip file, or `file` itself if it is not compressed. Blocks."""
     is_gzip = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC
     file.seek(0)
@@ -68,21 +68,21 @@ class ExportDestination:
         self._is_pipe_or_descriptor = (
             pipes.is_pipe_socket_or_device(path) or pipes.file_descriptor_for_path(path) is not None
         )
-        self._temporary_files = contextlib.ExitStack()
+        self._temporary_file_cleanup_stack = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         if self._is_pipe_or_descriptor:
-            self._target = self._temporary_files.enter_context(temporary_folder()) / "output"
+            self._target = self._temporary_file_cleanup_stack.enter_context(temporary_folder()) / "output"
         else:
             self._target = _resolve_export_path(self._path)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._temporary_files.close()
+        self._temporary_file_cleanup_stack.close()
 
     def new_temporary_path(self) -> Path:
         """Return an unused path for a temporary file, on the destination's file system. See `temporary_path_beside`."""
-        return self._temporary_files.enter_context(temporary_path_beside(self._target))
+        return self._temporary_file_cleanup_stack.enter_context(temporary_path_beside(self._target))
 
     def move_into_place(self, temporary: Path) -> int:
         """Move a complete temporary file to the destination, or copy it to the pipe. Return its size. Blocks."""
@@ -120,12 +120,12 @@ def fsync_and_rename(temporary: Path, path: Path) -> int:
     """Flush a temporary file with fsync, rename it atomically to `path`, and return its size. Blocks."""
     with translate_temp_file_os_errors(path):
         with temporary.open("rb") as file:
-            machine.current_machine.sync(file.fileno())
+            machine.current_machine.fsync(file.fileno())
             size = os.fstat(file.fileno()).st_size
         os.replace(temporary, path)
         folder = os.open(path.parent, os.O_RDONLY)
         try:
-            machine.current_machine.sync(folder)
+            machine.current_machine.fsync(folder)
         finally:
             os.close(folder)
     return size

@@ -20,8 +20,8 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.transfer.common import ProgressCallback, Step
 
-STDIN: Final = Path("/dev/stdin")
-STDOUT: Final = Path("/dev/stdout")
+STDIN_PATH: Final = Path("/dev/stdin")
+STDOUT_PATH: Final = Path("/dev/stdout")
 IMPORT_TOO_LARGE_ADVICE: Final = "Split the data into smaller SQL files, and import them one at a time."
 
 _STREAM_POLL_SECONDS: Final = 0.05
@@ -44,7 +44,7 @@ def file_descriptor_for_path(path: Path) -> int | None:
 
 def input_name_for_errors(path: Path) -> str:
     """Return the name of an input file for error messages: its path, or "standard input"."""
-    return "standard input" if path == STDIN else str(path)
+    return "standard input" if path == STDIN_PATH else str(path)
 
 
 def is_pipe_socket_or_device(path: Path) -> bool:
@@ -61,7 +61,7 @@ def copy_stream_to_file(
     """Copy a stream into a new file. Refuse an empty stream, which usually means that its producer failed."""
     size = 0
     try:
-        descriptor = _open_stream(stream, os.O_RDONLY, stop)
+        descriptor = _open_stream_descriptor(stream, os.O_RDONLY, stop)
     except OSError as error:
         raise ParameterError(f"the import input {stream} cannot be read: {error.strerror}") from error
     try:
@@ -95,7 +95,7 @@ def copy_file_to_stream(source: Path, stream: Path, stop: CancellationToken) -> 
     """Write the file `source` to the pipe, device or inherited file descriptor at the path `stream`."""
     size = 0
     try:
-        descriptor = _open_stream(stream, os.O_WRONLY, stop)
+        descriptor = _open_stream_descriptor(stream, os.O_WRONLY, stop)
         try:
             with source.open("rb") as file:
                 # An inherited descriptor is blocking, and poll guarantees space for PIPE_BUF bytes only.
@@ -110,7 +110,7 @@ def copy_file_to_stream(source: Path, stream: Path, stop: CancellationToken) -> 
         ) from error
 
 
-def _open_stream(stream: Path, flags: int, stop: CancellationToken) -> int:
+def _open_stream_descriptor(stream: Path, flags: int, stop: CancellationToken) -> int:
     inherited = file_descriptor_for_path(stream)
     if inherited is not None:
         # Opening the path again would lose the offset of a redirected file, and fails for a socket.

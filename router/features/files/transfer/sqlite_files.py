@@ -18,7 +18,7 @@ from raylite.actors.features.files.sqlite_file import CORRUPT_FILE_ADVICE
 from raylite.actors.features.vectors.files import replace_indexes_with_rebuild_requests
 from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
-from raylite.actors.sqlite.apsw_types import typed_connection
+from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -30,7 +30,7 @@ _PAGE_SIZE_HEADER_SLICE: Final = slice(16, 18)
 _RESERVED_BYTES_HEADER_SLICE: Final = slice(20, 21)
 
 
-def copy_database(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
+def copy_database_for_import(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
     """Copy a consistent snapshot of a SQLite file, including the commits in its WAL. Blocks.
 
     Other programs may use the database meanwhile.
@@ -45,7 +45,7 @@ def copy_database(path: Path, name: str, target: Path, stop: CancellationToken) 
             int.from_bytes(header[_PAGE_SIZE_HEADER_SLICE]) == PAGE_SIZE
             and header[_RESERVED_BYTES_HEADER_SLICE] == b"\0"
         ):
-            Snapshot(path).copy(target, lambda _: stop.raise_if_cancelled_or_expired())
+            Snapshot(path).copy_to_file_and_close(target, lambda _: stop.raise_if_cancelled_or_expired())
         else:
             _vacuum_into_raylite_page_format(path, target, stop)
     except Corrupt as error:
@@ -70,7 +70,7 @@ def drop_change_feed(path: Path) -> None:
     try:
         with contextlib.closing(apsw.Connection(str(path))) as connection:
             connection.pragma("journal_mode", "OFF")
-            drop_change_feed_tables(typed_connection(connection))
+            drop_change_feed_tables(cast_to_typed_connection(connection))
     except apsw.Error as error:
         raise translate_error(error, str(path)) from error
 
@@ -78,7 +78,7 @@ def drop_change_feed(path: Path) -> None:
 def replace_vector_indexes_with_definitions(path: Path, stop: CancellationToken) -> None:
     """Replace the vector indexes of an exported file with their definitions, so that any SQLite can use it. Blocks."""
     opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
-    connection = typed_connection(opened)
+    connection = cast_to_typed_connection(opened)
     try:
         connection.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
         register_functions_used_in_schemas(opened)
@@ -109,7 +109,7 @@ def _vacuum_into_raylite_page_format(path: Path, target: Path, stop: Cancellatio
         source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
         source.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
-        view = typed_connection(source)
+        view = cast_to_typed_connection(source)
         register_functions_used_in_schemas(source)
         view.execute(f"PRAGMA page_size={PAGE_SIZE}")
         view.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))

@@ -62,15 +62,15 @@ def test_migrations_are_applied_in_order_and_the_one_that_fails_changes_nothing(
     async def case(database: AsyncDatabase) -> None:
         first, second, wrong = await migrations.find_pending_migrations(database, folder)
         assert await rows(database, "SELECT count(*) FROM sqlite_schema") == [0]  # to ask writes nothing
-        assert await migrations.apply(database, first)
+        assert await migrations.apply_migration(database, first)
         assert await names(database, folder) == [second.name, wrong.name]
-        assert await migrations.apply(database, second)
+        assert await migrations.apply_migration(database, second)
         with pytest.raises(StatementError, match="no such table: nowhere"):
-            await migrations.apply(database, wrong)
+            await migrations.apply_migration(database, wrong)
         assert await rows(database, "SELECT count(*) FROM users") == [0]
         assert await names(database, folder) == [wrong.name]
         wrong.path.write_text("INSERT INTO users VALUES (1, 'a')")
-        assert await migrations.apply(database, wrong)
+        assert await migrations.apply_migration(database, wrong)
         assert await rows(database, "SELECT name FROM users") == ["x;y"]
         applied = "SELECT name FROM d1_migrations WHERE applied_at > '2026' ORDER BY id"
         assert await rows(database, applied) == [first.name, second.name, wrong.name]
@@ -97,13 +97,13 @@ def test_a_table_that_is_made_anew_takes_no_rows_with_it_that_refer_to_it(
     async def case(database: AsyncDatabase) -> None:
         first, second, wrong = await migrations.find_pending_migrations(database, folder)
         wrong.path.write_text("INSERT INTO nowhere VALUES (1)")
-        assert await migrations.apply(database, first)
-        assert await migrations.apply(database, second)
+        assert await migrations.apply_migration(database, first)
+        assert await migrations.apply_migration(database, second)
         assert await rows(database, "SELECT author FROM posts") == [1]
         with pytest.raises(ConstraintError):
             await database.prepare("INSERT INTO posts VALUES (2)").run()
         with pytest.raises(StatementError, match=r"line 1 of 0003_it's_wrong\.sql: no such table: nowhere"):
-            await migrations.apply(database, wrong)
+            await migrations.apply_migration(database, wrong)
 
     run(tmp_path, case)
 
@@ -116,7 +116,7 @@ def test_a_migration_that_ends_within_a_comment_is_noted(tmp_path: Path, folder:
 
     async def case(database: AsyncDatabase) -> None:
         first, second, _ = await migrations.find_pending_migrations(database, folder)
-        assert [await migrations.apply(database, path) for path in (first, second, second)] == [
+        assert [await migrations.apply_migration(database, path) for path in (first, second, second)] == [
             True,
             True,
             False,
@@ -132,7 +132,7 @@ def test_of_two_who_apply_one_at_the_same_time_one_does(tmp_path: Path, folder: 
     async def case(database: AsyncDatabase) -> None:
         first, second, _ = await migrations.find_pending_migrations(database, folder)
         for path in (first, second):
-            done = await asyncio.gather(*(migrations.apply(database, path) for _ in range(3)))
+            done = await asyncio.gather(*(migrations.apply_migration(database, path) for _ in range(3)))
             assert sorted(done) == [False, False, True]
         assert await rows(database, "SELECT name FROM users") == ["once"]
 
@@ -161,10 +161,10 @@ def test_whether_it_was_applied_is_looked_up_when_nobody_says(
         if applied is None:
             monkeypatch.setattr(migrations, "_fetch_applied_names", away)
         if applied:
-            assert await migrations.apply(database, first)
+            assert await migrations.apply_migration(database, first)
         else:
             with pytest.raises(OutcomeUnknown):
-                await migrations.apply(database, first)
+                await migrations.apply_migration(database, first)
 
     run(tmp_path, case)
 
@@ -193,7 +193,7 @@ def migrate(database, served, tmp_path):
     async def apply(folder):
         target = served.drivers[-1].database()
         for migration in await migrations.find_pending_migrations(target, folder):
-            assert await migrations.apply(target, migration)
+            assert await migrations.apply_migration(target, migration)
         return await rows(target, "SELECT name FROM log ORDER BY rowid")
 
     def migrate(*added, folder=""):

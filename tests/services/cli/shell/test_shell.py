@@ -21,7 +21,7 @@ from raylite.router.cli.shell import dot_commands, terminal
 from raylite.router.cli.shell.completion import ShellCompleter
 from raylite.router.cli.shell.connection import ShellConnection, TransactionState
 from raylite.router.cli.shell.interpreter import ShellInterpreter
-from raylite.router.cli.shell.printer import Printer
+from raylite.router.cli.shell.printer import ShellResultPrinter
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
 from raylite.router.query.request import QueryRequest
@@ -57,7 +57,9 @@ def shop(system, tmp_path, monkeypatch):
 @pytest.fixture
 def shell(shop):
     """An interactive shell without its terminal."""
-    made = ShellInterpreter(ShellConnection(shop), Printer(io.StringIO(), "csv"), is_interactive=True)
+    made = ShellInterpreter(
+        ShellConnection(shop), ShellResultPrinter(io.StringIO(), "csv"), is_interactive=True
+    )
     yield made
     made.close()
 
@@ -71,7 +73,7 @@ def values(shop):
 
 
 def primary():
-    return process.in_process_backend.system._actors_by_name["primary:shop"]
+    return process.in_process_backend.local_system._actors_by_name["primary:shop"]
 
 
 # Scripts
@@ -128,7 +130,9 @@ def test_rows_are_printed_before_the_query_ends_and_stopping_the_output_stops_it
     monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 4096)
     monkeypatch.setattr(limits, "CURSOR_LEASE_SECONDS", 600.0)
     stdout = Head()
-    script = ShellInterpreter(ShellConnection(shop), Printer(stdout, "table"), is_interactive=False)
+    script = ShellInterpreter(
+        ShellConnection(shop), ShellResultPrinter(stdout, "table"), is_interactive=False
+    )
     with suppress(BrokenPipeError):
         script.run_typed_input(ENDLESS.replace("max(i) FROM n", "i FROM n WHERE i < 20000"))
     assert stdout.getvalue().split() == ["i", "----", "1"]
@@ -244,10 +248,10 @@ def test_unwritable_output_file_fails(shop):
 
 def test_help_describes_every_command_within_80_columns(shop):
     lines = piped(
-        "\n".join([".help", *(f".help {name}" for name in dot_commands.COMMANDS)])
+        "\n".join([".help", *(f".help {name}" for name in dot_commands.DOT_COMMANDS_BY_NAME)])
     ).stdout.splitlines()
     assert max(map(len, lines)) < 80
-    assert all(one.usage in lines for one in dot_commands.COMMANDS.values())
+    assert all(one.usage in lines for one in dot_commands.DOT_COMMANDS_BY_NAME.values())
 
 
 # Transactions
@@ -264,7 +268,7 @@ def test_transaction_survives_a_failed_statement(shop, shell):
 
 
 async def expire_transaction():
-    transactions = primary()._dispatcher.transactions
+    transactions = primary()._query_dispatcher.transaction_manager
     (transaction,) = transactions._open_transactions.values()
     transaction.timeout_timer.cancel()
     transactions._on_transaction_timeout(transaction, transaction.idle_deadline)
@@ -303,7 +307,7 @@ def test_error_that_ends_the_transaction_says_so(shop, shell, capsys, sql):
 
 def await_queries(condition):
     async def poll():
-        while not condition([one.sql for one in await primary().queries()]):
+        while not condition([one.sql for one in await primary().list_running_queries()]):
             await asyncio.sleep(0.005)
 
     background.run(poll(), 60)
@@ -360,7 +364,7 @@ def test_write_that_outruns_ctrl_c_is_reported_as_committed(shop, shell, capsys,
 
 
 def test_ctrl_c_during_the_output_of_a_write_does_not_claim_to_cancel_it(shop, shell, capsys):
-    with patch.object(Printer, "rows", side_effect=KeyboardInterrupt):
+    with patch.object(ShellResultPrinter, "rows", side_effect=KeyboardInterrupt):
         shell.run_typed_input("INSERT INTO t VALUES (1) RETURNING a")
     assert "already finished" in capsys.readouterr().err
     assert values(shop) == [1]

@@ -4,10 +4,10 @@ import pytest
 
 import raylite
 from raylite.router.cli.ui import difference
-from raylite.router.cli.ui.schema_tab import read_schema
+from raylite.router.cli.ui.schema_tab import read_table_schema
 from raylite.router.cli.ui.sql_tab import run_sql
 from raylite.router.cli.ui.table_sql import RowFilter, SortOrder, describe_table, fetch_rows, list_tables
-from raylite.router.cli.ui.values import MAX_CELL_LENGTH, editable_text
+from raylite.router.cli.ui.values import MAX_CELL_LENGTH, format_value_for_editing
 
 BIG = 2**53 + 1
 
@@ -34,15 +34,15 @@ def test_sorting_and_paging_cover_the_whole_table(db):
     rows = [(n, n % 100) for n in range(700)]
     db.prepare("INSERT INTO many VALUES (?, ?)").run_many(rows)
     pages = [
-        fetch_rows(db, table.page_sql((), SortOrder(1, descending=True), 100, offset))
+        fetch_rows(db, table.select_page_sql((), SortOrder(1, descending=True), 100, offset))
         for offset in range(0, 700, 100)
     ]
     assert [(n, balance) for page in pages for _, n, balance in page] == sorted(
         rows, key=lambda row: row[::-1]
     )[::-1]
     filters = [RowFilter(table.columns[1], "≥", "90"), RowFilter(table.columns[0], "≠", "91")]
-    assert fetch_rows(db, table.count_sql(filters)) == [[69]]
-    assert fetch_rows(db, table.page_sql(filters, SortOrder(0), 2, 1)) == [[92, 92, 92], [93, 93, 93]]
+    assert fetch_rows(db, table.count_rows_sql(filters)) == [[69]]
+    assert fetch_rows(db, table.select_page_sql(filters, SortOrder(0), 2, 1)) == [[92, 92, 92], [93, 93, 93]]
 
 
 def test_filters_distinguish_types_and_have_no_wildcards(db):
@@ -67,7 +67,7 @@ def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
     for values in ({"RowId": 1, columns[2]: "b"}, {"RowId": 1, columns[2]: "a"}, {}):
         fetch_rows(db, table.insert_sql(values))
     first, second = fetch_rows(
-        db, table.page_sql([RowFilter(table.columns[2], "is not NULL")], SortOrder(2), 9, 0)
+        db, table.select_page_sql([RowFilter(table.columns[2], "is not NULL")], SortOrder(2), 9, 0)
     )
     fetch_rows(db, table.update_sql(first, columns[2], b"\x00"))
     fetch_rows(db, table.delete_sql(second))
@@ -80,7 +80,7 @@ def test_each_key_of_a_table_without_rowid_names_one_row(db):
     keys = [("a", BIG), ("A", BIG), ("a", BIG - 1), (b"a", BIG), ("k" * 3 * MAX_CELL_LENGTH, 0)]
     for k, n in keys:
         fetch_rows(db, table.insert_sql({"k": k, "n": n}))
-    for number, row in enumerate(fetch_rows(db, table.page_sql((), None, 9, 0))):
+    for number, row in enumerate(fetch_rows(db, table.select_page_sql((), None, 9, 0))):
         assert db.execute(*table.update_sql(row, "v", number)).meta.changes == 1
         assert db.execute(*table.delete_sql(row)).meta.changes == 1
     assert everything(db, table) == []
@@ -92,9 +92,9 @@ def test_edit_spares_a_row_that_has_taken_over_the_rowid(db, columns):
         f"DROP TABLE IF EXISTS reused; CREATE TABLE reused ({columns}); INSERT INTO reused VALUES ('a', 1)"
     )
     table = create(db, "reused", script)
-    (stale,) = fetch_rows(db, table.page_sql((), None, 9, 0))
+    (stale,) = fetch_rows(db, table.select_page_sql((), None, 9, 0))
     db.exec("DELETE FROM reused; INSERT INTO reused VALUES ('A', 1)")
-    (current,) = fetch_rows(db, table.page_sql((), None, 9, 0))
+    (current,) = fetch_rows(db, table.select_page_sql((), None, 9, 0))
     assert stale[0] == current[0]
     for sql in (table.update_sql(stale, "v", 2), table.delete_sql(stale)):
         assert db.execute(*sql).meta.changes == 0
@@ -112,9 +112,9 @@ def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db
     listed, search = list_tables(db), describe_table(db, "search")
     assert (listed["doubled"], listed["search"], "search_data" in listed) == ("view", "virtual", False)
     assert (view.key_columns, describe_table(db, "shadowed").key_columns) == ((), ())
-    assert fetch_rows(db, view.page_sql([RowFilter(view.columns[1], ">", "3")], SortOrder(1), 9, 0)) == [
-        [2, 4]
-    ]
+    assert fetch_rows(
+        db, view.select_page_sql([RowFilter(view.columns[1], ">", "3")], SortOrder(1), 9, 0)
+    ) == [[2, 4]]
     assert [one.is_generated for one in describe_table(db, "base").columns] == [False, True]
     fetch_rows(db, search.insert_sql({"body": "old"}))
     fetch_rows(db, search.update_sql([1, "old"], "body", "new"))
@@ -129,11 +129,11 @@ def test_page_cuts_long_values_and_a_cut_value_is_read_only(db):
     for one in values:  # a string with a NUL character cannot be bound
         mark, bound = ("CAST(? AS TEXT)", one.encode()) if isinstance(one, str) else ("?", one)
         db.execute(f"INSERT INTO long VALUES ({mark})", [bound])
-    shown = [value for _, value in fetch_rows(db, table.page_sql((), None, 9, 0))]
+    shown = [value for _, value in fetch_rows(db, table.select_page_sql((), None, 9, 0))]
     assert max(map(len, shown)) == MAX_CELL_LENGTH + 1
-    assert [editable_text(one, is_text=True) for one in shown] == [None, None, None, values[3]]
+    assert [format_value_for_editing(one, is_text=True) for one in shown] == [None, None, None, values[3]]
     assert everything(db, table) == [[one] for one in values]
-    for row in fetch_rows(db, table.page_sql((), None, 9, 0)):
+    for row in fetch_rows(db, table.select_page_sql((), None, 9, 0)):
         assert db.execute(*table.delete_sql(row)).meta.changes == 1
 
 
@@ -145,8 +145,8 @@ def test_schema_has_constraints_references_indexes_and_triggers(db):
         "CREATE TRIGGER added AFTER INSERT ON CHILD BEGIN SELECT 1; END;",
     ]
     db.exec("".join(script))
-    schema = read_schema(db, "child")
-    assert schema.sql.split("\n\n") == script
+    schema = read_table_schema(db, "child")
+    assert schema.create_statements_sql.split("\n\n") == script
     assert [[*one.values()] for one in schema.columns] == [
         ["id", "INTEGER", "PRIMARY KEY", "", ""],
         ["up", "TEXT", "NOT NULL", "'a'", "child(id) ON DELETE CASCADE"],

@@ -12,11 +12,11 @@ from tests.services.driver import PRIMARY, Driver
 from tests.services.local_system import LocalSystem
 from tests.services.primary.test_system import run, until
 
-from raylite.actors.sqlite.apsw_types import typed_connection
+from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import NotAllowed, Overloaded, ParameterError, Unavailable
-from raylite.policies.features.transfer import OpenExport
+from raylite.policies.features.transfer import StartExportRequest
 from raylite.policies.query import Mode, Value
 from raylite.router.features.files.transfer.common import Step
 
@@ -38,7 +38,7 @@ def driven(directory: Path, case: Case) -> None:
 
 
 def rows(path: Path, sql: str) -> list[tuple[Value, ...]]:
-    connection = typed_connection(apsw.Connection(str(path)))
+    connection = cast_to_typed_connection(apsw.Connection(str(path)))
     found = list(connection.execute(sql))
     connection.close()
     return found
@@ -177,7 +177,7 @@ def test_an_export_that_is_cancelled_leaves_nothing_anywhere(tmp_path: Path) -> 
 def test_an_actor_takes_so_many_exports_at_a_time_and_stops_with_some_under_way(tmp_path: Path) -> None:
     async def case(system: LocalSystem, driver: Driver) -> None:
         last = await system.query(PRIMARY, ROWS, mode=Mode.RUN, seconds=30)
-        request = OpenExport(system.database_id, last.bookmark, 60.0)
+        request = StartExportRequest(system.database_id, last.bookmark, 60.0)
         for _ in range(limits.TRANSFERS):
             await driver.send_transfer_request(PRIMARY, request, 10)
         with pytest.raises(Overloaded):

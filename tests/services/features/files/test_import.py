@@ -27,12 +27,12 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.features.transfer import (
-    CloseTransfer,
-    OpenImport,
-    RunImport,
+    CloseTransferRequest,
+    RunImportRequest,
+    StartImportUploadRequest,
     TransferFormat,
-    TransferOpened,
-    WriteImport,
+    TransferOpenedReply,
+    UploadImportPartRequest,
 )
 from raylite.router.features.files.transfer.common import Step
 
@@ -142,15 +142,15 @@ def test_an_answer_that_is_lost_is_an_unknown_outcome_and_before_that_nothing_wa
     path.write_text("INSERT INTO t VALUES (1, 1)")
 
     async def case(system: LocalSystem, driver: Driver) -> None:
-        driver.lost = {WriteImport}
+        driver.lost = {UploadImportPartRequest}
         with pytest.raises(Unreachable) as refused:
             await driver.database().import_file(path)
         assert not refused.value.may_have_applied
         assert await count(system, "SELECT count(*) FROM t") == 0
-        driver.lost = {RunImport}
+        driver.lost = {RunImportRequest}
         with pytest.raises(OutcomeUnknown):
             await driver.database().import_file(path)
-        sent = [kind for _, kind in driver.requests if kind == "RunImport"]
+        sent = [kind for _, kind in driver.requests if kind == "RunImportRequest"]
         assert len(sent) == 1
         await until(lambda: _is(not spooled(system)))
 
@@ -207,26 +207,34 @@ def test_an_import_whose_program_is_gone_holds_up_nobody(tmp_path: Path) -> None
 
 def test_what_does_not_fit_is_refused_at_once(tmp_path: Path) -> None:
     async def case(system: LocalSystem, driver: Driver) -> None:
-        def opening(size: int) -> OpenImport:
-            return OpenImport(system.database_id, TransferFormat.SQL, size)
+        def opening(size: int) -> StartImportUploadRequest:
+            return StartImportUploadRequest(system.database_id, TransferFormat.SQL, size)
 
         with pytest.raises(LimitExceeded):
             await driver.send_transfer_request(PRIMARY, opening(limits.TRANSFER_BYTES + 1), 10)
         with pytest.raises(LimitExceeded):
             await driver.send_transfer_request(PRIMARY, opening(-1), 10)
         opened = await driver.send_transfer_request(PRIMARY, opening(3), 10)
-        assert isinstance(opened, TransferOpened)
+        assert isinstance(opened, TransferOpenedReply)
         for offset, data in ((-1, b"x"), (0, b"four"), (3, b"x")):
             with pytest.raises(ParameterError):
-                await driver.send_transfer_request(PRIMARY, WriteImport(opened.transfer_id, offset, data), 10)
+                await driver.send_transfer_request(
+                    PRIMARY, UploadImportPartRequest(opened.transfer_id, offset, data), 10
+                )
         with pytest.raises(ParameterError, match="checksum does not match"):
-            await driver.send_transfer_request(PRIMARY, RunImport(opened.transfer_id, "0" * 32, 10.0), 10)
+            await driver.send_transfer_request(
+                PRIMARY, RunImportRequest(opened.transfer_id, "0" * 32, 10.0), 10
+            )
         with pytest.raises(OutcomeUnknown, match="already"):
-            await driver.send_transfer_request(PRIMARY, RunImport(opened.transfer_id, "0" * 32, 10.0), 10)
-        await driver.send_transfer_request(PRIMARY, CloseTransfer(opened.transfer_id), 10)
-        await driver.send_transfer_request(PRIMARY, CloseTransfer(opened.transfer_id), 10)
+            await driver.send_transfer_request(
+                PRIMARY, RunImportRequest(opened.transfer_id, "0" * 32, 10.0), 10
+            )
+        await driver.send_transfer_request(PRIMARY, CloseTransferRequest(opened.transfer_id), 10)
+        await driver.send_transfer_request(PRIMARY, CloseTransferRequest(opened.transfer_id), 10)
         with pytest.raises(Unreachable):
-            await driver.send_transfer_request(PRIMARY, RunImport(opened.transfer_id, "0" * 32, 10.0), 10)
+            await driver.send_transfer_request(
+                PRIMARY, RunImportRequest(opened.transfer_id, "0" * 32, 10.0), 10
+            )
         for _ in range(limits.TRANSFERS):
             await driver.send_transfer_request(PRIMARY, opening(1), 10)
         with pytest.raises((Overloaded, StorageFull)):

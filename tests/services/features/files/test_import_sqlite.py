@@ -13,7 +13,7 @@ from tests.services.primary.test_system import copies_agree
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
-from raylite.actors.sqlite.apsw_types import typed_connection
+from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.policies.errors import NotAllowed, ParameterError
 
 TRIGGER = "CREATE TRIGGER r AFTER INSERT ON s BEGIN DELETE FROM s; END"
@@ -29,7 +29,7 @@ CONTENT = """CREATE TABLE big (id INTEGER PRIMARY KEY AUTOINCREMENT, b BLOB, s T
 
 
 def made(path: Path, *before: str) -> Path:
-    connection = typed_connection(apsw.Connection(str(path)))
+    connection = cast_to_typed_connection(apsw.Connection(str(path)))
     for one in (*before, CONTENT):
         connection.execute(one)
     connection.close()

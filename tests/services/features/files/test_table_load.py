@@ -233,14 +233,14 @@ def test_column_with_a_vector_index_takes_lists_of_numbers(database, tmp_path):
 
 
 def test_dataset_with_float64_embeddings_gets_one_note(database, monkeypatch):
-    from raylite.router.ray_data.datasink import StagingSink
+    from raylite.router.ray_data.datasink import StagingTableDatasink
 
     monkeypatch.setattr(api, "connect", lambda name: database)
     staging = StagingTable(database, "t")
-    sink, block = StagingSink("shop", staging), pa.table({"e": [[0.5, 1.0]]})
+    sink, block = StagingTableDatasink("shop", staging), pa.table({"e": [[0.5, 1.0]]})
     returned = [sink.write([one], None) for one in (block, block.to_pandas())]
     sink.on_write_complete(SimpleNamespace(write_returns=returned))
-    [note] = staging.commit_to_target_table(database, sink.task_receipts, 60).notes
+    [note] = staging.commit_to_target_table(database, sink.staged_rows_receipts, 60).notes
     assert note.startswith("Column 'e' ")
     assert 'astype("float32")' in note
 

@@ -117,7 +117,7 @@ def test_export_to_a_closed_pipe_fails(shop):
 def test_export_appends_only_the_data_to_standard_output(shop, tmp_path, monkeypatch):
     # If this regressed, a run as root would otherwise replace the real /dev/stdout.
     (tmp_path / "stdout").symlink_to("/proc/self/fd/1")
-    monkeypatch.setattr("raylite.router.features.files.transfer.pipes.STDOUT", tmp_path / "stdout")
+    monkeypatch.setattr("raylite.router.features.files.transfer.pipes.STDOUT_PATH", tmp_path / "stdout")
     monkeypatch.chdir(tmp_path)
     shop.exec(SQL.decode())
     cli("export", "shop", "--output", "./-")

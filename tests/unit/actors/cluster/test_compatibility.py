@@ -31,8 +31,8 @@ GOOD, OTHER = "a" * 56, "b" * 56
 STARTS = [
     lambda path: raylite.init(data_dir=path),
     lambda path: raylite.init("local", data_dir=path),
-    lambda path: cluster.up(path, "", "", 0.0, 0.0, wan=False),
-    lambda path: cluster.recover(path, "", "", "", wan=False),
+    lambda path: cluster.start_raylite_system(path, "", "", 0.0, 0.0, wan=False),
+    lambda path: cluster.start_system_from_cold_storage(path, "", "", "", wan=False),
 ]
 
 
@@ -48,7 +48,7 @@ def stored(monkeypatch):
     )
     monkeypatch.setattr(nodes, "connect", lambda *_: pytest.fail("Ray was started"))
     monkeypatch.setattr("ray.init", lambda *_, **__: pytest.fail("Ray started by itself"))
-    monkeypatch.setattr(cluster, "start_head", lambda *_: pytest.fail("Ray was started"))
+    monkeypatch.setattr(cluster, "start_ray_head_node", lambda *_: pytest.fail("Ray was started"))
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     return values
 
@@ -59,7 +59,7 @@ def contents(path):
 
 @pytest.mark.parametrize("start", STARTS)
 def test_future_data_directory_is_refused_unchanged(tmp_path, start):
-    DataDirectory(tmp_path).ensure_system_record()
+    DataDirectory(tmp_path).ensure_installation_identity()
     record = tmp_path / "system.json"
     record.write_text(json.dumps(json.loads(record.read_text()) | {"version": DATA_FORMAT_VERSION + 1}))
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
@@ -77,7 +77,7 @@ def test_running_cluster_of_another_version_is_refused(
     stored.update({b"registry-plan": b"not decodable by this release", b"version": announced})
     system.write_cluster_file(tmp_path, system.ClusterFile("somewhere", "", ()))
     monkeypatch.setattr(system, "is_listening", lambda _: True)
-    monkeypatch.setattr(system, "join", lambda _: None)
+    monkeypatch.setattr(system, "connect_to_recorded_cluster", lambda _: None)
     before = contents(tmp_path)
     with pytest.raises(UnsupportedVersion, match=f"{named}.*{RELEASE}"):
         start(tmp_path)

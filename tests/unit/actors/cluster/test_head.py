@@ -51,13 +51,13 @@ def test_first_connection_gets_the_endpoint_from_the_routing_actor(outage, monke
     async def call(actor, method, *arguments, seconds=0.0):
         return actor, method, *arguments
 
-    monkeypatch.setattr(handle_cache, "cache", {"routing": object(), "primary:known": object()})
+    monkeypatch.setattr(handle_cache, "actor_handle_cache", {"routing": object(), "primary:known": object()})
     assert asyncio.run(make_ray_peer_client(call).endpoint("primary:shop")) == ("primary:shop", "endpoint")
     head.head_monitor.start_probe()
     outage.now += limits.RAY_HEAD_SLOW_THRESHOLD_SECONDS
     assert asyncio.run(make_ray_peer_client(call).endpoint("primary:shop")) == (
         "routing",
-        "endpoint_of",
+        "look_up_actor_endpoint",
         "primary:shop",
     )
     assert asyncio.run(make_ray_peer_client(call).endpoint("primary:known")) == ("primary:known", "endpoint")

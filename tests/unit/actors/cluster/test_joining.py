@@ -65,7 +65,7 @@ def test_a_system_that_a_program_runs_in_itself_is_not_ended_from_outside(tmp_pa
     recorded = system.ClusterFile("127.0.0.1:1", "", ())
     system.write_cluster_file(tmp_path, recorded)
     with pytest.raises(Unreachable, match="another process has locked this data directory"):
-        cluster.down(tmp_path)
+        cluster.stop_raylite_system(tmp_path)
     assert system.read_cluster_file(tmp_path) == recorded
     owner.unlock()
 
@@ -77,7 +77,8 @@ def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_th
     monkeypatch.setattr(limits, "DIRECTORY_LOCK_WAIT_SECONDS", 0.1)
     directory = DataDirectory(tmp_path)
     journal = Journal.open(
-        tmp_path / "followers" / "0", JournalOwner("follower:0", directory.ensure_system_record().system_id)
+        tmp_path / "followers" / "0",
+        JournalOwner("follower:0", directory.ensure_installation_identity().system_id),
     )
     with pytest.raises(Unreachable, match="is running raylite in this data directory"):
         raylite.local(tmp_path)
@@ -105,7 +106,7 @@ def test_a_directory_that_takes_nothing_still_tells_whose_it_is(
 ) -> None:
     """Each look at the nodes wrote there, so that one full disk kept all followers from coming back."""
     directory = DataDirectory(tmp_path)
-    record = directory.ensure_system_record()
+    record = directory.ensure_installation_identity()
     directory.store_system_identity_and_followers(record, MEMBERS, 5)
 
     def full(_: int) -> None:
@@ -141,7 +142,7 @@ def test_a_disk_that_fails_or_says_nothing_stops_a_first_start_alone(
     directory = DataDirectory(tmp_path)
     with pytest.raises(Unreachable, match=said):
         system.read_data_directories(directory, ())
-    directory.store_system_identity_and_followers(directory.ensure_system_record(), MEMBERS, 5)
+    directory.store_system_identity_and_followers(directory.ensure_installation_identity(), MEMBERS, 5)
     assert [one.id for one in system.read_data_directories(directory, ())[0]] == ["node-0"]
 
 
@@ -167,9 +168,9 @@ def test_what_is_left_of_a_start_that_was_killed_is_ended_by_the_next_one(
         )
         with pytest.raises(Unreachable, match="raylite down"):
             raylite.init(data_dir=tmp_path)
-        monkeypatch.setattr(cluster, "start_head", _fail)
+        monkeypatch.setattr(cluster, "start_ray_head_node", _fail)
         with pytest.raises(Unreachable, match="a new one"):
-            cluster.up(tmp_path, "", "", 0.0, 0.0, wan=False)
+            cluster.start_raylite_system(tmp_path, "", "", 0.0, 0.0, wan=False)
         assert left.wait(10) == -signal.SIGTERM
     assert not temporary.exists()
 
@@ -182,7 +183,7 @@ def _fail(_: Path) -> ClusterFile:
 def unreachable_head(tmp_path, monkeypatch):
     """A recorded process and its child, which listen nowhere, as after a change of IP address."""
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr(cluster, "start_head", _fail)
+    monkeypatch.setattr(cluster, "start_ray_head_node", _fail)
     monkeypatch.setattr(system, "connect_or_start_ray", _fail)
     temporary = str(tmp_path / f"{cluster.RAY_TEMP_DIR_PREFIX}head")
     program = "import os, sys; os.fork() or print(os.getpid(), flush=True); sys.stdin.read()"
@@ -199,8 +200,8 @@ def unreachable_head(tmp_path, monkeypatch):
     "start",
     [
         lambda path: raylite.init(data_dir=path),
-        lambda path: cluster.up(path, "", "", 0.0, 0.0, wan=False),
-        lambda path: cluster.recover(path, "", "", "", wan=False),
+        lambda path: cluster.start_raylite_system(path, "", "", 0.0, 0.0, wan=False),
+        lambda path: cluster.start_system_from_cold_storage(path, "", "", "", wan=False),
         api.join_running_system,
     ],
 )
@@ -216,7 +217,7 @@ def test_orphans_of_a_killed_head_are_stopped(tmp_path, unreachable_head):
     head, child = unreachable_head
     head.kill()
     head.wait()
-    assert cluster.stop_head(system.read_cluster_file(tmp_path)) == [child]
+    assert cluster.stop_ray_head_node(system.read_cluster_file(tmp_path)) == [child]
 
 
 def test_down_stops_an_unreachable_cluster_and_reports_the_missing_upload(
@@ -227,6 +228,6 @@ def test_down_stops_an_unreachable_cluster_and_reports_the_missing_upload(
     with pytest.raises(
         raylite.Error, match=r"was stopped.*missing from cold storage.*still in the followers"
     ):
-        cluster.down(tmp_path)
+        cluster.stop_raylite_system(tmp_path)
     assert not recorded.live_processes()
     assert system.read_cluster_file(tmp_path) is None

@@ -22,10 +22,10 @@ from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import SYSTEM_RECORD_VERSION, SystemRecord
+from raylite.policies.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
 
 REGISTRY = "c01dc01d"
-OLD = SystemRecord(SYSTEM_RECORD_VERSION, "old", REGISTRY, "secret")
+OLD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "old", REGISTRY, "secret")
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 
 
@@ -73,7 +73,7 @@ def test_another_system_comes_after_that_of_the_store_and_is_decided_once(tmp_pa
     assert begin_recovery_from_cold_storage(other, cold, (data.read_contents(),)) == record, (
         "begun from another node"
     )
-    assert data.ensure_system_record() == record, "any later start goes on with it"
+    assert data.ensure_installation_identity() == record, "any later start goes on with it"
     take_over_cold_storage(record, cold)
     take_over_cold_storage(record, cold)
     assert begin_recovery_from_cold_storage(data, cold, ()) == record

@@ -24,13 +24,13 @@ from raylite.policies.placement.storage_nodes import JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
-    SYSTEM_RECORD_VERSION,
+    SYSTEM_JSON_FORMAT_VERSION,
     FollowerLocation,
     Node,
     RegistryStartArguments,
     Settings,
     SystemRecord,
-    follower_number,
+    parse_follower_number,
 )
 
 
@@ -51,7 +51,7 @@ def _journal(number: int, disk: str) -> JournalDirectory:
 
 
 def _homes(sites: Sequence[FollowerLocation]) -> dict[int, str]:
-    return {follower_number(site.follower): site.node for site in sites}
+    return {parse_follower_number(site.follower): site.node for site in sites}
 
 
 def test_a_new_system_takes_five_nodes_in_all_regions() -> None:
@@ -129,7 +129,8 @@ def test_a_node_that_joins_with_a_copy_of_a_follower_that_runs_holds_up_nobody()
 
 def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
     ours, theirs = (
-        SystemRecord(SYSTEM_RECORD_VERSION, system, "registry", "secret") for system in ("system", "other")
+        SystemRecord(SYSTEM_JSON_FORMAT_VERSION, system, "registry", "secret")
+        for system in ("system", "other")
     )
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [], [1], [])
@@ -158,7 +159,7 @@ def test_nodes_of_one_machine_may_share_a_directory() -> None:
 def test_virtual_regions_share_the_node_in_turn() -> None:
     nodes = _nodes("enam")
     sites = assign_followers_to_nodes(nodes, _held(nodes, [0, 2]), (), ("enam", "weur", "apac"), spare=True)
-    regions = {follower_number(site.follower): site.region for site in sites}
+    regions = {parse_follower_number(site.follower): site.region for site in sites}
     assert regions == {0: "enam", 2: "apac", 3: "enam", 4: "weur", 5: "apac"}
 
 
@@ -192,7 +193,7 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
     """It was told of those of now. Other disks have the first ones, and no follower was started anywhere any more."""
     first, later = (Members((Member("follower:0", one),)) for one in ("first", "later"))
     settings = Settings("system", "data", b"key", Regions({}), False, ())
-    record = SystemRecord(SYSTEM_RECORD_VERSION, "system", "registry", "secret")
+    record = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "secret")
     there, kept = _nodes("enam", "weur"), list[object]()
     held = {
         there[0].id: DirectoryContents(record, first, 5, (_journal(0, "node-0"),)),
@@ -237,7 +238,7 @@ def test_a_registry_that_ray_starts_anew_knows_who_has_come_since_its_first_star
 ) -> None:
     """Ray gives it what the first process got. A member whose node was away could not be replaced any more."""
     settings = Settings("system", "data", b"key", Regions({}), False, ())
-    record = SystemRecord(SYSTEM_RECORD_VERSION, "system", "registry", "secret")
+    record = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "secret")
     there = _nodes("enam")
     held = {there[0].id: DirectoryContents(record, None, 6, (_journal(0, "node-0"),))}
     first, late = (

@@ -12,7 +12,7 @@ import pytest
 
 from raylite.actors.cluster import nodes, ray_actors, scheduling, survey
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Unreachable
 from raylite.policies.limits import EXTRA_FOLLOWER_START_DELAY_SECONDS
@@ -20,16 +20,16 @@ from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
     STORAGE_NODE_LABEL,
-    SYSTEM_RECORD_VERSION,
+    SYSTEM_JSON_FORMAT_VERSION,
     Node,
     RegistryStartArguments,
     Settings,
     SystemRecord,
-    follower_number,
+    parse_follower_number,
 )
 
 SETTINGS = Settings("system", "data", b"key", Regions())
-RECORD = SystemRecord(SYSTEM_RECORD_VERSION, "system", "registry", "secret")
+RECORD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "system", "registry", "secret")
 FIRST_MEMBERS = Members((Member("follower:0", "first"),))
 HEAD = Node("head", "enam", head=True)
 
@@ -71,7 +71,7 @@ class Cluster:
         self.restart_registry()
 
     def restart_registry(self):
-        self.surveyor = NodeSurveyor(self, self.first, (), lambda: self.now)
+        self.surveyor = FollowerNodeMonitor(self, self.first, (), lambda: self.now)
         self.wait()
 
     def _holdings(self, there, _path, failed, **_):
@@ -94,9 +94,9 @@ class Cluster:
 
     def _start(self, site):
         self.running[site.follower] = site.node
-        self.journals.setdefault(site.node, set()).add(follower_number(site.follower))
+        self.journals.setdefault(site.node, set()).add(parse_follower_number(site.follower))
 
-    async def nodes(self):
+    async def live_nodes(self):
         return nodes.live_nodes()
 
     async def start_followers(self, sites):
@@ -153,18 +153,18 @@ def test_worker_that_came_for_a_task_is_scanned_once_and_gets_nothing(monkeypatc
 def test_worker_without_raylite_is_no_problem_and_is_soon_left_alone(monkeypatch):
     cluster = Cluster(monkeypatch, [HEAD, Node("gpu", "enam", gpu=True)], broken={"gpu"})
     cluster.wait(60 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
-    assert (cluster.failed, cluster.surveyor.problems) == ({}, ())
+    assert (cluster.failed, cluster.surveyor.problem_messages) == ({}, ())
     assert cluster.tasks["gpu"] < 9
 
 
 def test_labelled_node_is_taken_once_its_disk_works(monkeypatch):
     cluster = Cluster(monkeypatch, [HEAD], broken={"new"})
-    cluster.add("new", storage_label=True)
+    cluster.add("new", storage_opt_in_label=True)
     cluster.wait(10 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
-    assert "no raylite here" in cluster.surveyor.problems[0]
+    assert "no raylite here" in cluster.surveyor.problem_messages[0]
     cluster.broken.clear()
     cluster.wait(EXTRA_FOLLOWER_START_DELAY_SECONDS)
-    assert (cluster.followers, cluster.surveyor.problems) == ({"head": 5, "new": 1}, ())
+    assert (cluster.followers, cluster.surveyor.problem_messages) == ({"head": 5, "new": 1}, ())
 
 
 def test_start_by_a_program_leaves_autoscaled_workers_until_a_rebalance(monkeypatch):
@@ -195,7 +195,7 @@ def test_replacement_that_comes_late_is_taken_and_the_next_node_is_not(monkeypat
 
 
 def test_loss_of_all_labelled_nodes_does_not_open_the_others(monkeypatch):
-    cluster = Cluster(monkeypatch, [HEAD, *workers(2, storage_label=True)])
+    cluster = Cluster(monkeypatch, [HEAD, *workers(2, storage_opt_in_label=True)])
     cluster.lose("w0", "w1")
     cluster.wait(2 * EXTRA_FOLLOWER_START_DELAY_SECONDS)
     assert not cluster.followers
@@ -204,10 +204,14 @@ def test_loss_of_all_labelled_nodes_does_not_open_the_others(monkeypatch):
 
 
 def test_journal_keeps_its_follower_whatever_the_labels(monkeypatch):
-    old = [Node("a", "enam", storage_label=False), Node("b", "enam", spot=True), Node("c", "enam", gpu=True)]
+    old = [
+        Node("a", "enam", storage_opt_in_label=False),
+        Node("b", "enam", spot=True),
+        Node("c", "enam", gpu=True),
+    ]
     cluster = Cluster(monkeypatch, [HEAD, *old], journals={"head": {0, 1}, "a": {2}, "b": {3}, "c": {4}})
     cluster.journals["d"] = {5}
-    cluster.add("d", storage_label=False)
+    cluster.add("d", storage_opt_in_label=False)
     assert cluster.followers == {"head": 2, "a": 1, "b": 1, "c": 1, "d": 1}
     assert set.union(*choices()) == {"head"}
 
@@ -234,7 +238,9 @@ def test_node_that_replaces_all_others_gets_their_metadata(monkeypatch):
     """No disk can be scanned then. Nodes that disagree about the first members would refuse the next start."""
     cluster = Cluster(monkeypatch, [HEAD])
     nodes.store_registry_members(Members((Member("follower:3", "later"),)))
-    cluster.plan = msgspec.structs.replace(cluster.plan, next_follower=7)  # the nodes of 5 and 6 are down
+    cluster.plan = msgspec.structs.replace(
+        cluster.plan, next_follower_number=7
+    )  # the nodes of 5 and 6 are down
     cluster.drain("head")
     cluster.add("new")
     assert cluster.metadata["new"] == (FIRST_MEMBERS, 12)
@@ -291,18 +297,18 @@ def test_ray_restarts_an_actor_on_its_node_or_else_on_a_held_one(monkeypatch):
 
 def test_start_without_a_usable_node_names_the_label(monkeypatch):
     with pytest.raises(Unreachable, match=STORAGE_NODE_LABEL):
-        Cluster(monkeypatch, [Node("head", "enam", head=True, storage_label=False)])
+        Cluster(monkeypatch, [Node("head", "enam", head=True, storage_opt_in_label=False)])
 
 
 @pytest.mark.parametrize(
     ("labels", "resources", "traits"),
     [
         ({}, {"CPU": 1.0, "GPU": 0.0}, {"cpus": 1}),
-        ({STORAGE_NODE_LABEL: "True"}, {"GPU": 1.0}, {"storage_label": True, "gpu": True}),
+        ({STORAGE_NODE_LABEL: "True"}, {"GPU": 1.0}, {"storage_opt_in_label": True, "gpu": True}),
         (
             {STORAGE_NODE_LABEL: "no", "ray.io/accelerator-type": "A100"},
             {},
-            {"storage_label": False, "gpu": True},
+            {"storage_opt_in_label": False, "gpu": True},
         ),
         ({"ray.io/market-type": "spot"}, {}, {"spot": True}),
         ({}, {"node:__internal_head__": 1.0}, {"head": True}),

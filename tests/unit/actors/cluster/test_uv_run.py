@@ -26,8 +26,8 @@ def hook(monkeypatch):
 
 def test_hook_is_off_only_for_nodes_with_this_python(hook):
     system.connect_or_start_ray("local")
-    system.join(system.ClusterFile("auto", "", (), python_prefix=sys.prefix))
-    system.join(system.ClusterFile("auto", "", (), python_prefix="/another/venv"))
+    system.connect_to_recorded_cluster(system.ClusterFile("auto", "", (), python_prefix=sys.prefix))
+    system.connect_to_recorded_cluster(system.ClusterFile("auto", "", (), python_prefix="/another/venv"))
     system.connect_or_start_ray("auto")
     assert hook == [False, False, True, True]
 

@@ -28,7 +28,7 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_SNAPSHOT_CHUNK_BYTES, COLD_SNAPSHOT_TIMEOUT_SECONDS
 from raylite.policies.quorum import Member, Members
@@ -63,16 +63,16 @@ def store_of(archive: Archive) -> MemoryStore:
 
 def test_an_archive_that_was_never_begun_holds_nothing() -> None:
     archive = Archive(MemoryStore(), DATABASE)
-    assert archive.inspect() is None
+    assert archive.read_state() is None
     with pytest.raises(BookmarkError):
-        archive.plan_restore(initial_bookmark(DATABASE))
+        archive.plan_restore(empty_log_bookmark(DATABASE))
 
 
 def test_an_archive_begins_with_the_empty_database(archive: Archive, tmp_path: Path) -> None:
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
-    assert held.newest_restore_point.bookmark == initial_bookmark(DATABASE)
-    assert restored(archive, initial_bookmark(DATABASE), tmp_path / "r") == EMPTY_DATABASE_FILE_CONTENT
+    assert held.newest_restore_point.bookmark == empty_log_bookmark(DATABASE)
+    assert restored(archive, empty_log_bookmark(DATABASE), tmp_path / "r") == EMPTY_DATABASE_FILE_CONTENT
     assert archive.upload_empty_database_snapshot(new_run()) == held.manifest, "the same at each call"
 
 
@@ -81,7 +81,7 @@ def test_every_entry_can_be_restored_byte_for_byte(
     archive: Archive, log: Log, tmp_path: Path, cuts: list[int]
 ) -> None:
     upload(archive, log, cuts)
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert (held.newest_restore_point.bookmark, held.newest_restore_point.time_us, held.problems) == (
         log.end,
@@ -108,7 +108,7 @@ def test_a_large_entry_may_lie_in_many_segments(archive: Archive, log: Log, tmp_
     after = log.position(large)
     for number, chunk in enumerate(log.entries[large].chunks):
         name = archive.upload_segment(after, [chunk])
-        held = archive.inspect()
+        held = archive.read_state()
         assert held is not None
         last = number == len(log.entries[large].chunks) - 1
         assert name.ends_with_complete_entry == last
@@ -145,7 +145,7 @@ def test_segments_that_overlap_are_one_log(
     )
     upload(archive, log, first)
     upload(archive, log, second, begins)
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     reached = max([*first, *second])
     assert held.newest_restore_point.bookmark == log.position(reached)
@@ -176,7 +176,7 @@ def test_what_is_not_in_the_archive_is_refused(archive: Archive, log: Log) -> No
     for goal, reason in (
         (log.position(11), "is not in this database's history"),
         (forged, "is not in this database's history"),
-        (initial_bookmark("another"), "belongs to another database"),
+        (empty_log_bookmark("another"), "belongs to another database"),
     ):
         with pytest.raises(BookmarkError, match=reason):
             archive.plan_restore(goal)
@@ -245,7 +245,7 @@ def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path:
     while wanted < 3:
         big.fill(100_000)
         upload(archive, big, [len(big.entries)], archived(archive, big))
-        held = archive.inspect()
+        held = archive.read_state()
         assert held is not None
         bound = max(held.manifest.snapshot_chunk_bytes, least)
         assert held.needs_snapshot(least) == (held.log_bytes_after_snapshot > bound)
@@ -261,7 +261,7 @@ def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path:
 
 
 def archived(archive: Archive, log: Log) -> int:
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     return next(
         (n for n, one in enumerate(log.entries, 1) if one.position == held.newest_restore_point.bookmark), 0
@@ -270,7 +270,7 @@ def archived(archive: Archive, log: Log) -> int:
 
 def test_many_small_segments_make_a_snapshot_wanted_too(archive: Archive, log: Log) -> None:
     upload(archive, log, [1, 2, 3, 4, 5])
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert held.needs_snapshot(most_segments=4)
     assert not held.needs_snapshot(most_segments=5)
@@ -343,14 +343,14 @@ def test_a_restore_goes_round_what_is_corrupt(archive: Archive, log: Log, tmp_pa
 def test_a_corrupt_last_segment_does_not_count_as_archived(archive: Archive, log: Log) -> None:
     *_, last = upload(archive, log, [5, 10, 15])
     damage(store_of(archive), str(last))
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert held.newest_restore_point.bookmark == log.position(10)
     assert any(str(last) in one for one in held.problems)
     with pytest.raises(Corrupt, match="missing or corrupt"):
         held.check_no_gap()
     upload(archive, log, [COUNT], 10)
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert held.newest_restore_point.bookmark == log.end
     held.check_no_gap()
@@ -359,7 +359,7 @@ def test_a_corrupt_last_segment_does_not_count_as_archived(archive: Archive, log
 def test_a_gap_in_the_log_is_a_problem_and_does_not_count(archive: Archive, log: Log) -> None:
     names = upload(archive, log, [5, 10, 15])
     archive.store.delete(str(names[1]))
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert held.newest_restore_point.bookmark == log.position(5)
     assert any("has a gap after" in one for one in held.problems)
@@ -370,14 +370,14 @@ def test_an_archive_whose_snapshots_are_all_corrupt_is_not_taken_for_an_empty_on
     for name, _ in archive.list_snapshots():
         damage(store, str(name))
     with pytest.raises(Corrupt):
-        archive.inspect()
+        archive.read_state()
 
 
 def test_what_is_corrupt_under_a_segment_s_name_is_replaced(archive: Archive, log: Log) -> None:
     (name,) = upload(archive, log, [5])
     damage(store_of(archive), str(name))
     upload(archive, log, [5])
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert (held.newest_restore_point.bookmark, held.problems) == (log.position(5), ())
 
@@ -386,7 +386,7 @@ def test_objects_with_other_names_are_left_out(archive: Archive, log: Log) -> No
     upload(archive, log, [5])
     for name in ("log/notes.txt", "snapshots/.DS_Store", "log/zzzz/deep"):
         archive.store.put(f"databases/{DATABASE}/{name}", b"?")
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert (held.newest_restore_point.bookmark, held.problems) == (log.position(5), ())
 
@@ -400,7 +400,7 @@ def test_a_lost_stretch_that_a_later_epoch_replaced_is_not_followed(
     rebuilt.empty(65_539)
     rebuilt.fill(100)
     upload(archive, rebuilt, [2])
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert held.newest_restore_point.bookmark == rebuilt.end
     assert restored(archive, rebuilt.end, tmp_path / "r") == rebuilt.image
@@ -442,7 +442,7 @@ def test_interrupted_after_any_write_all_that_counted_as_archived_can_be_restore
 
 
 def check_after_crash(archive: Archive, log: Log, done: list[str], path: Path) -> None:
-    held = archive.inspect()
+    held = archive.read_state()
     if held is None:
         assert done == []
         return
@@ -490,7 +490,7 @@ def test_what_the_store_keeps_corrupt_is_noticed_before_it_counts(
     with pytest.raises(Corrupt):
         attempt()
     store.fail = lambda _operation, _name: None
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert held.newest_restore_point.bookmark == log.position(5)
     assert held.manifest.snapshot_state.bookmark == log.start

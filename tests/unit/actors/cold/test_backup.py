@@ -43,11 +43,11 @@ def test_interrupted_after_any_write_a_backup_gives_back_what_it_gave_and_the_ne
 ) -> None:
     source, before = original(log), MemoryStore()
     copy_store(source, before, silent)
-    held = Archive(before, DATABASE).inspect()
+    held = Archive(before, DATABASE).read_state()
     assert held is not None
     upload(begun(source), log, [9, 12], 6)
     snapshot_at(begun(source), log, 12)
-    newest = Archive(source, DATABASE).inspect()
+    newest = Archive(source, DATABASE).read_state()
     assert newest is not None
     whole = before.copy()
     assert copy_store(source, whole, silent) > 0

@@ -10,10 +10,10 @@ from tests.unit.cold_world import DATABASE
 from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import LogChunkIndexRecord, SegmentIndex
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt
 
-ORIGIN = initial_bookmark(DATABASE)
+ORIGIN = empty_log_bookmark(DATABASE)
 
 
 class Place(msgspec.Struct, frozen=True):

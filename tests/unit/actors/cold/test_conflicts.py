@@ -92,7 +92,7 @@ def test_rescued_segment_replaces_a_corrupt_object_of_the_same_name(rescued):
     store, segment = rescued
     store.put(str(segment), b"damaged")
     RecoveryStagingStore(store, DATABASE).publish_staged_segments()
-    assert Archive(store, DATABASE).inspect().newest_restore_point.bookmark == segment.last_position
+    assert Archive(store, DATABASE).read_state().newest_restore_point.bookmark == segment.last_position
 
 
 def test_fork_fails_if_its_pin_is_missing(rescued):

@@ -11,7 +11,7 @@ from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, rest
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork, fork_start_position
 from raylite.actors.cold.names import fork_retention_pin_name
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import BookmarkError, Unreachable
 from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
@@ -56,7 +56,7 @@ def test_a_fork_begins_as_its_parent_was(parent: Archive, log: Log, tmp_path: Pa
     assert added == {str(made.snapshot_state.name), fork_retention_pin_name(DATABASE, FORK)}, (
         "a manifest and a pin, nothing else"
     )
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert (held.newest_restore_point.bookmark, held.newest_restore_point.time_us) == (
         base,
@@ -104,10 +104,10 @@ def test_a_fork_of_a_fork_needs_what_both_have(parent: Archive, log: Log, tmp_pa
 
 def test_a_fork_s_bookmarks_are_its_own_and_its_base_is_no_origin(log: Log) -> None:
     base = fork_start_position(FORK, log.end)
-    assert base.history == initial_bookmark(FORK).history != log.end.history
-    assert base > initial_bookmark(FORK)
+    assert base.history == empty_log_bookmark(FORK).history != log.end.history
+    assert base > empty_log_bookmark(FORK)
     assert base.digest not in (
-        initial_bookmark(FORK).digest,
+        empty_log_bookmark(FORK).digest,
         fork_start_position(FORK, log.position(1)).digest,
     )
 
@@ -127,7 +127,7 @@ def test_a_fork_that_took_too_long_is_given_up(parent: Archive, log: Log) -> Non
     now = iter([0.0, COLD_SNAPSHOT_TIMEOUT_SECONDS + 1])
     with pytest.raises(Unreachable, match="for a fork timed out after"):
         fork(parent, FORK, log.position(9), lambda: next(now))
-    assert Archive(parent.store, FORK).inspect() is None
+    assert Archive(parent.store, FORK).read_state() is None
 
 
 def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archive, log: Log) -> None:
@@ -142,7 +142,7 @@ def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archiv
     store.fail = fail
     with pytest.raises(BookmarkError, match="no longer in this database's history in cold storage"):
         fork(parent, FORK, log.position(9), clock)
-    assert Archive(parent.store, FORK).inspect() is None
+    assert Archive(parent.store, FORK).read_state() is None
 
 
 def test_interrupted_after_any_write_a_fork_is_there_whole_or_not_at_all(
@@ -156,7 +156,7 @@ def test_interrupted_after_any_write_a_fork_is_there_whole_or_not_at_all(
         with pytest.raises(Crash):
             fork(Archive(copy, DATABASE), FORK, log.position(9), clock)
         copy.crash_at = None
-        held = Archive(copy, FORK).inspect()
+        held = Archive(copy, FORK).read_state()
         assert (held is not None) == (at == 2)
         made = fork(Archive(copy, DATABASE), FORK, log.position(9), clock)
         path = tmp_path / "r"

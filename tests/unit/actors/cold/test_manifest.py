@@ -26,16 +26,20 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import SegmentIndex, decode_index, encode_segment
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Member, Members
 
 T = TypeVar("T")
 
-START = initial_bookmark(DATABASE)
+START = empty_log_bookmark(DATABASE)
 PARENT = "9a2e"
 SEGMENT = SegmentName(
-    PARENT, initial_bookmark(PARENT), Bookmark(1, 4, initial_bookmark(PARENT).history, b"x" * 12), 1_000, True
+    PARENT,
+    empty_log_bookmark(PARENT),
+    Bookmark(1, 4, empty_log_bookmark(PARENT).history, b"x" * 12),
+    1_000,
+    True,
 )
 FORKED = Manifest(
     SnapshotState(
@@ -140,7 +144,7 @@ def test_forged_contents_of_a_segment_are_corruption_or_ones_that_can_be(data: s
 
 @pytest.mark.parametrize("database_id", ["", "a/b", "..", "x" * 200])
 def test_an_id_that_is_none_is_corruption_wherever_it_stands(database_id: str) -> None:
-    position = initial_bookmark(database_id)
+    position = empty_log_bookmark(database_id)
     state = msgspec.structs.replace(FORKED.snapshot_state, database_id=database_id)
     owned = msgspec.structs.replace(FORKED.chunks[0], database_id=database_id)
     for forgery in (

@@ -11,12 +11,12 @@ import pytest
 from raylite.actors.cold import connections, marker, pools
 from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonExecutor
+from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
 from raylite.policies.errors import ForeignDirectory, Unreachable
 
 
 def test_idle_thread_exits_and_is_replaced_on_demand():
-    pool = DaemonExecutor(1, "test", idle_seconds=0.001)
+    pool = DaemonThreadPoolExecutor(1, "test", idle_seconds=0.001)
     thread = pool.submit(threading.current_thread).result(30)
     thread.join(30)
     assert not thread.is_alive()
@@ -24,13 +24,13 @@ def test_idle_thread_exits_and_is_replaced_on_demand():
 
 
 def test_forked_child_does_not_count_on_the_threads_of_its_parent():
-    pool = DaemonExecutor(1, "test")
+    pool = DaemonThreadPoolExecutor(1, "test")
     pool._pid, pool._workers = 0, [threading.Thread()]  # a child inherits the list, but no running thread
     assert pool.submit(int, "1").result(30) == 1
 
 
 def test_hanging_lane_occupies_one_thread():
-    pool, release = DaemonExecutor(2, "test"), threading.Event()
+    pool, release = DaemonThreadPoolExecutor(2, "test"), threading.Event()
     hanging = ConcurrencyLimitedExecutor(pool)
     futures = [hanging.submit(release.wait, 60) for _ in range(4)]
     assert ConcurrencyLimitedExecutor(pool).submit(int, "1").result(30) == 1
@@ -39,7 +39,7 @@ def test_hanging_lane_occupies_one_thread():
 
 
 def test_lanes_take_turns():
-    pool, release, order = DaemonExecutor(1, "test"), threading.Event(), []
+    pool, release, order = DaemonThreadPoolExecutor(1, "test"), threading.Event(), []
     pool.submit(release.wait, 30)
     lanes = {"a": ConcurrencyLimitedExecutor(pool), "b": ConcurrencyLimitedExecutor(pool)}
     futures = [lanes[name].submit(order.append, name) for name in "aaabb"]

@@ -28,7 +28,7 @@ from raylite.actors.cold.recovery import (
     upload_epoch_start_entry,
 )
 from raylite.actors.core.history import LogHistory
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt
 from raylite.policies.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
 from raylite.policies.quorum import Member, Members
@@ -72,7 +72,7 @@ def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs
     assert (base.position.epoch, base.position.sequence) == (found.epoch, 11)
     assert base.epoch_table == (*found.epochs, (found.epoch, 11))
     assert base.members == MEMBERS
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert (held.newest_restore_point.bookmark, held.problems) == (base.position, ())
     assert restored(archive, base.position, tmp_path / "r") == log.entries[9].image
@@ -91,14 +91,14 @@ def test_whatever_a_primary_of_old_times_uploads_later_counts_for_nothing(log: L
     late.empty(found.epoch - 1)
     archive.upload_segment(log.position(7), late.chunks())
     late.close()
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert (held.newest_restore_point.bookmark, held.problems) == (position_of(found), ())
     with Log(tmp_path / "own", start=position_of(found), image=log.entries[6].image) as own:
         own.empty(found.epoch + 1)
         own.run("DELETE FROM t WHERE k > 1")
         upload(archive, own, [2])
-        held = archive.inspect()
+        held = archive.read_state()
         assert held is not None
         assert held.newest_restore_point.bookmark == own.end
         assert restored(archive, own.end, tmp_path / "r") == own.image
@@ -115,7 +115,7 @@ def test_the_lost_part_of_an_entry_that_was_not_uploaded_whole_is_left_out(tmp_p
         found = plan_recovery(archive)
         assert found.bookmark == str(log.position(3))
         upload_epoch_start_entry(archive, found, new_run())
-        held = archive.inspect()
+        held = archive.read_state()
         assert held is not None
         assert held.newest_restore_point.bookmark == position_of(found)
         assert restored(archive, position_of(found), tmp_path / "r") == log.entries[2].image
@@ -135,7 +135,7 @@ def test_what_a_rebuild_rescued_is_no_part_of_the_log_before_it_is_kept(log: Log
     rescue = RecoveryStagingStore(archive.store, DATABASE)
     upload(Archive(rescue, DATABASE), log, [7, 9], 4)
     assert plan_recovery(Archive(rescue, DATABASE)).bookmark == str(log.position(9))
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert (held.newest_restore_point.bookmark, held.problems) == (log.position(4), ())
     store = archive.store
@@ -159,7 +159,7 @@ def test_interrupted_after_any_write_the_next_attempt_holds_the_same(log: Log) -
         assert isinstance(store, MemoryStore)
         for at in attempts(store, found):
             assert at < 20
-        held = Archive(store, DATABASE).inspect()
+        held = Archive(store, DATABASE).read_state()
         assert held is not None
         assert held.newest_restore_point.bookmark == position_of(found)
 
@@ -182,10 +182,10 @@ def attempts(store: MemoryStore, found: RecoveryPoint) -> Iterator[int]:
 def test_what_was_never_uploaded_begins_empty_and_says_so(tmp_path: Path) -> None:
     archive = Archive(MemoryStore(), DATABASE)
     found = plan_recovery(archive)
-    assert found == RecoveryPoint(str(initial_bookmark(DATABASE)), 0, (), EPOCHS_SKIPPED_ON_COLD_RECOVERY)
+    assert found == RecoveryPoint(str(empty_log_bookmark(DATABASE)), 0, (), EPOCHS_SKIPPED_ON_COLD_RECOVERY)
     upload_epoch_start_entry(archive, found, new_run())
     assert position_of(found).sequence == 1
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     assert held.newest_restore_point.bookmark == position_of(found)
 

@@ -35,7 +35,7 @@ from raylite.actors.cold.retention import RetentionPass, delete_archive, find_or
 from raylite.actors.core import messages as m
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import BookmarkError, Corrupt, NotAllowed
 from raylite.policies.limits import (
@@ -335,8 +335,8 @@ class World:
         return entry
 
 
-async def dropped(follower: str, message: m.Drop) -> object:
-    return m.Dropped(message.database)
+async def dropped(follower: str, message: m.DeleteDatabaseLogRequest) -> object:
+    return m.DeleteDatabaseLogReply(message.database_id)
 
 
 def run(path: Path, case: Callable[[World], Awaitable[None]]) -> None:
@@ -357,10 +357,10 @@ def test_objects_go_a_retention_after_the_deletion_and_the_note_when_followers_w
     async def case(world: World) -> None:
         await world.catalogue.delete(await world.make(OTHER), world.now_us())
         world.store.time += COLD_RETENTION_SECONDS - 1
-        await world.removal.run(["follower:0"], world.now_us())
+        await world.removal.drop_deleted_database_logs(["follower:0"], world.now_us())
         await world.look()
         assert (await world.notes(), world.removal.may_have_databases_to_drop) == ([OTHER], True)
-        await world.removal.run(["follower:0"], world.now_us())
+        await world.removal.drop_deleted_database_logs(["follower:0"], world.now_us())
         assert not world.removal.may_have_databases_to_drop, "followers have nothing, cold storage has"
         assert of(world.store, OTHER)
         world.store.time += 1
@@ -373,7 +373,7 @@ def test_objects_go_a_retention_after_the_deletion_and_the_note_when_followers_w
         await world.look()
         assert not of(world.store, CHILD)
         assert await world.notes() == [CHILD], "followers hold it still"
-        await world.removal.run(["follower:0"], world.now_us())
+        await world.removal.drop_deleted_database_logs(["follower:0"], world.now_us())
         await world.look()
         assert await world.notes() == []
 
@@ -406,7 +406,7 @@ def test_one_that_cannot_be_removed_holds_no_other_up(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         for one in (DATABASE, OTHER):
             await world.catalogue.delete(await world.make(one), world.now_us())
-        fork(Archive(world.store, DATABASE), CHILD, initial_bookmark(DATABASE), lambda: 0.0)
+        fork(Archive(world.store, DATABASE), CHILD, empty_log_bookmark(DATABASE), lambda: 0.0)
         (name, _) = Archive(world.store, CHILD).list_snapshots()[0]
         world.store.change(str(name), b"damaged")
         world.store.time += COLD_RETENTION_SECONDS
@@ -420,7 +420,7 @@ def test_one_that_cannot_be_removed_holds_no_other_up(tmp_path: Path) -> None:
 def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.make(DATABASE)
-        goal = initial_bookmark(DATABASE)
+        goal = empty_log_bookmark(DATABASE)
         begun = Fork(DATABASE, str(goal), 0)
         fork(Archive(world.store, DATABASE), CHILD, goal, lambda: 0.0)
         fork(Archive(world.store, DATABASE), GRANDCHILD, goal, lambda: 0.0)
@@ -436,7 +436,7 @@ def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_pat
         assert [one.name for one in await world.catalogue.list_databases()] == [DATABASE, "made"]
         assert of(world.store, CHILD)
         world.store.time += COLD_RETENTION_SECONDS
-        await world.removal.run([], world.now_us())
+        await world.removal.drop_deleted_database_logs([], world.now_us())
         await world.look()
         assert not of(world.store, CHILD)
         assert fork_retention_pin_name(DATABASE, CHILD) not in world.store.objects

@@ -187,7 +187,7 @@ def test_pages_beyond_the_database_are_corruption(tmp_path: Path) -> None:
     start = archive.upload_empty_database_snapshot(new_run()).snapshot_state.bookmark
     header = ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, PAGE_SIZE, 2)
     archive.upload_segment(start, [encode(header, ChunkPages([3], [bytes(PAGE_SIZE)]))])
-    held = archive.inspect()
+    held = archive.read_state()
     assert held is not None
     with pytest.raises(Corrupt, match="outside the range 1 to 2"):
         restore(archive, held.newest_restore_point.bookmark, RealFileSystem(), tmp_path / "r")
@@ -358,7 +358,7 @@ def test_a_whole_life_on_a_real_store(
     upload(Archive(store, DATABASE), log, [7, COUNT], 3)
     snapshot_at(archive, log, COUNT)
     again = Archive(store, DATABASE)
-    held = again.inspect()
+    held = again.read_state()
     assert held is not None
     assert (held.newest_restore_point.bookmark, held.problems) == (log.end, ())
     for count in (1, 5, 6, 7, COUNT):
@@ -384,12 +384,12 @@ def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archi
     with Server() as server:
         missing = Archive(server.open(monkeypatch, make=False, seconds=5), DATABASE)
         with pytest.raises(Unreachable, match="NoSuchBucket"):
-            missing.inspect()
+            missing.read_state()
         with pytest.raises(Unreachable):
             missing.store.read("databases/x")
         there = Archive(server.open(monkeypatch, seconds=2), DATABASE)
-        assert there.inspect() is None
-    for attempt in (there.inspect, lambda: there.upload_empty_database_snapshot(new_run())):
+        assert there.read_state() is None
+    for attempt in (there.read_state, lambda: there.upload_empty_database_snapshot(new_run())):
         with pytest.raises(Unreachable):
             attempt()
 

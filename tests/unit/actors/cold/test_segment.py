@@ -24,7 +24,7 @@ from raylite.actors.cold.names import (
 from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, decode_segment, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode, parse_chunks_metadata
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, ParameterError, UnsupportedVersion
 
 _DIGESTS = st.binary(min_size=12, max_size=12)
@@ -32,7 +32,7 @@ bookmarks = st.builds(
     Bookmark,
     st.integers(0, 2**32 - 1),
     st.integers(0, 2**64 - 1),
-    st.just(initial_bookmark(DATABASE).history),
+    st.just(empty_log_bookmark(DATABASE).history),
     _DIGESTS,
 )
 
@@ -45,7 +45,7 @@ def chunk(epoch: int, sequence: int, number: int, *, last: bool, time_us: int, p
 @st.composite
 def stretches(draw: st.DrawFn) -> tuple[Bookmark, list[bytes]]:
     """Pieces that follow a place, which may be inside an entry; the last entry may not be whole."""
-    start = initial_bookmark(DATABASE)
+    start = empty_log_bookmark(DATABASE)
     epoch, sequence, number, time_us = draw(st.integers(1, 5)), draw(st.integers(0, 9)), 0, 0
     after = Bookmark(epoch, sequence, start.history, draw(_DIGESTS))
     whole = True
@@ -238,7 +238,7 @@ def test_chunk_of_a_later_version_is_not_taken_for_corruption():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylite.actors.core.chunk.CHUNK_FORMAT_VERSION", 9)
         later = encode_segment(
-            DATABASE, initial_bookmark(DATABASE), [b"\x09" + chunk(1, 1, 0, last=True, time_us=1)[1:]]
+            DATABASE, empty_log_bookmark(DATABASE), [b"\x09" + chunk(1, 1, 0, last=True, time_us=1)[1:]]
         )
     with pytest.raises(UnsupportedVersion, match="version 9"):
         decode_segment(later.data, "here")

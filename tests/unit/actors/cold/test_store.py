@@ -78,7 +78,7 @@ def test_a_listing_is_of_a_folder_in_order_and_begins_where_one_says(store: Stor
     assert [one.name for one in store.list("a")] == ["a/b/1", "a/b/10", "a/b/2", "a/c"]
     assert [one.name for one in store.list("a", "a/b/1")] == ["a/b/10", "a/b/2", "a/c"]
     assert [one.name for one in store.list("a", "a/b/15")] == ["a/b/2", "a/c"]
-    assert [one.size for one in store.list("a/b")] == [5, 6, 5]
+    assert [one.size_bytes for one in store.list("a/b")] == [5, 6, 5]
     assert store.list("nothing") == []
 
 
@@ -261,7 +261,7 @@ def test_what_was_left_half_made_is_not_listed_and_is_removed_when_it_is_old(tmp
 def test_an_address_is_a_folder_or_a_url_that_is_known(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert open_store(str(tmp_path / "new/cold")).address == str(tmp_path / "new/cold")
+    assert open_store(str(tmp_path / "new/cold")).path_or_url == str(tmp_path / "new/cold")
     monkeypatch.delenv("AZURE_STORAGE_ACCOUNT_NAME", raising=False)
     for address in ("relative/folder", "ftp://somewhere", "memory:///", "s3://", "az://container/path", ""):
         with pytest.raises(ParameterError, match="cold storage"):

@@ -15,11 +15,11 @@ from tests.unit.cold_world import DATABASE, Log, MemoryStore, begun, restored
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
-from raylite.actors.cold.upload_schedule import InspectArchiveAction, UploadSchedule, UploadSegmentAction
+from raylite.actors.cold.upload_schedule import ReadArchiveStateAction, UploadSchedule, UploadSegmentAction
 from raylite.actors.cold.uploader import Uploader, chunks_before_clock_regression
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import LogEntryWriter
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.limits import (
     COLD_SEGMENT_BYTES,
@@ -30,7 +30,7 @@ from raylite.policies.limits import (
 )
 
 T = TypeVar("T")
-START = initial_bookmark(DATABASE)
+START = empty_log_bookmark(DATABASE)
 
 
 def position(sequence: int) -> Bookmark:
@@ -40,8 +40,8 @@ def position(sequence: int) -> Bookmark:
 def looked() -> UploadSchedule:
     """Uploads of a database of which nothing waits."""
     core = UploadSchedule()
-    assert core.begin_attempt(0.0) == InspectArchiveAction()
-    core.on_archive_inspected(position(5), position(5), 0, 0.0)
+    assert core.begin_due_upload_action(0.0) == ReadArchiveStateAction()
+    core.on_archive_state_read(position(5), position(5), 0, 0.0)
     return core
 
 
@@ -51,9 +51,9 @@ def looked() -> UploadSchedule:
 def test_first_it_finds_out_what_is_archived() -> None:
     core = UploadSchedule()
     core.on_bytes_committed(10, 0.0)
-    assert core.begin_attempt(0.0) == InspectArchiveAction()
-    assert core.begin_attempt(100.0) is None, "one attempt at a time"
-    core.on_archive_inspected(position(5), position(5), 10, 0.0)
+    assert core.begin_due_upload_action(0.0) == ReadArchiveStateAction()
+    assert core.begin_due_upload_action(100.0) is None, "one attempt at a time"
+    core.on_archive_state_read(position(5), position(5), 10, 0.0)
     assert core.archived_position == position(5)
 
 
@@ -62,19 +62,19 @@ def test_little_waits_for_its_time_and_much_for_nothing() -> None:
     assert core.next_attempt_at() is None
     core.on_bytes_committed(10, 3.0)
     core.on_bytes_committed(10, 9.0)
-    assert core.begin_attempt(2.9 + COLD_SEGMENT_SECONDS) is None
-    assert core.begin_attempt(3.0 + COLD_SEGMENT_SECONDS) == UploadSegmentAction(
+    assert core.begin_due_upload_action(2.9 + COLD_SEGMENT_SECONDS) is None
+    assert core.begin_due_upload_action(3.0 + COLD_SEGMENT_SECONDS) == UploadSegmentAction(
         position(5), COLD_SEGMENT_BYTES
     )
     core.on_segment_uploaded(position(7), position(7), 20, drained=True)
     core.on_bytes_committed(COLD_SEGMENT_BYTES, 20.0)
-    assert core.begin_attempt(20.0) == UploadSegmentAction(position(7), COLD_SEGMENT_BYTES)
+    assert core.begin_due_upload_action(20.0) == UploadSegmentAction(position(7), COLD_SEGMENT_BYTES)
 
 
 def test_what_comes_during_an_upload_waits_from_then_on() -> None:
     core = looked()
     core.on_bytes_committed(10, 0.0)
-    core.begin_attempt(10.0)
+    core.begin_due_upload_action(10.0)
     core.on_bytes_committed(30, 12.0)
     core.on_segment_uploaded(position(6), position(6), 10, drained=True)
     assert core.state(13.0).pending_upload_bytes == 30
@@ -85,17 +85,17 @@ def test_what_comes_during_an_upload_waits_from_then_on() -> None:
 def test_what_an_upload_did_not_take_is_due_at_once() -> None:
     core = looked()
     core.on_bytes_committed(COLD_SEGMENT_BYTES + 10, 0.0)
-    core.begin_attempt(20.0)
+    core.begin_due_upload_action(20.0)
     core.on_segment_uploaded(position(6), None, COLD_SEGMENT_BYTES, drained=False)
     assert core.archived_position == position(5), "no entry is whole yet"
-    assert core.begin_attempt(20.0) == UploadSegmentAction(position(6), COLD_SEGMENT_BYTES)
+    assert core.begin_due_upload_action(20.0) == UploadSegmentAction(position(6), COLD_SEGMENT_BYTES)
     assert core.state(20.0).pending_upload_bytes == 10
 
 
 def test_a_miscount_is_mended_when_nothing_more_is_there() -> None:
     core = looked()
     core.on_bytes_committed(1000, 0.0)
-    core.begin_attempt(10.0)
+    core.begin_due_upload_action(10.0)
     core.on_segment_uploaded(position(6), position(6), 100, drained=True)
     assert core.state(10.0).pending_upload_bytes == 0
     assert core.next_attempt_at() is None
@@ -106,7 +106,7 @@ def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() ->
     core.on_bytes_committed(10, 0.0)
     now, waits = 10.0, list[float]()
     for number in range(12):
-        assert core.begin_attempt(now) is not None
+        assert core.begin_due_upload_action(now) is not None
         core.on_attempt_failed("the disk is on fire", now, 1.0)
         assert core.state(now).failure_reason == "the disk is on fire"
         at = core.next_attempt_at()
@@ -114,13 +114,13 @@ def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() ->
         waits.append(at - now)
         now = at
         if number % 2:
-            assert core.begin_attempt(now) == InspectArchiveAction(), (
+            assert core.begin_due_upload_action(now) == ReadArchiveStateAction(), (
                 "the failed attempt may have left something"
             )
-            core.on_archive_inspected(position(5), position(5), 10, now)
+            core.on_archive_state_read(position(5), position(5), 10, now)
     assert waits[:4] == [COLD_STORAGE_FIRST_RETRY_SECONDS * 2**n for n in range(4)]
     assert waits[-1] == COLD_STORAGE_MAX_RETRY_SECONDS
-    assert core.begin_attempt(now) == UploadSegmentAction(position(5), COLD_SEGMENT_BYTES // 4), (
+    assert core.begin_due_upload_action(now) == UploadSegmentAction(position(5), COLD_SEGMENT_BYTES // 4), (
         "less may arrive in time"
     )
     assert core.state(now).failure_reason == "the disk is on fire", "it answers, but it has taken nothing yet"
@@ -131,14 +131,14 @@ def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() ->
 def test_a_store_that_fails_stops_writes_only_above_the_bound() -> None:
     core = looked()
     core.on_bytes_committed(COLD_WAITING_BYTES, 0.0)
-    core.begin_attempt(0.0)
+    core.begin_due_upload_action(0.0)
     core.on_attempt_failed("no route", 0.0, 0.0)
     assert core.backpressure_error is None
     core.on_bytes_committed(1, 1.0)
     assert "no route" in str(core.backpressure_error)
-    core.begin_attempt(100.0)
-    core.on_archive_inspected(position(9), position(9), 0, 100.0)
-    core.begin_attempt(100.0)
+    core.begin_due_upload_action(100.0)
+    core.on_archive_state_read(position(9), position(9), 0, 100.0)
+    core.begin_due_upload_action(100.0)
     core.on_segment_uploaded(position(10), position(10), 2, drained=True)
     assert core.backpressure_error is None
 
@@ -147,7 +147,7 @@ def test_in_a_hurry_little_is_uploaded_at_once_and_then_no_more() -> None:
     core = looked()
     core.on_bytes_committed(1, 0.0)
     core.expedite_upload(position(6))
-    assert core.begin_attempt(0.0) is not None
+    assert core.begin_due_upload_action(0.0) is not None
     core.on_bytes_committed(1, 0.0)
     core.on_segment_uploaded(position(6), position(6), 1, drained=True)
     assert core.next_attempt_at() == COLD_SEGMENT_SECONDS
@@ -180,9 +180,11 @@ def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list
                 took = 0
             case _:
                 pass
-        if not took and (todo := core.begin_attempt(now)):
-            if isinstance(todo, InspectArchiveAction):
-                core.on_archive_inspected(position(sequence), position(sequence), sum(n for _, n in log), now)
+        if not took and (todo := core.begin_due_upload_action(now)):
+            if isinstance(todo, ReadArchiveStateAction):
+                core.on_archive_state_read(
+                    position(sequence), position(sequence), sum(n for _, n in log), now
+                )
             else:
                 took = len(log)
                 if not log:
@@ -656,7 +658,7 @@ def test_deferred_uploader_sends_no_request_until_it_is_due_or_flushed(log: Log)
     async def work() -> None:
         world, requests = World(log), list[str]()
         world.store.fail = lambda operation, _name: requests.append(operation)
-        world.uploader.schedule.defer_archive_inspection(virtual_loop.now() + 10)
+        world.uploader.schedule.defer_reading_archive_state(virtual_loop.now() + 10)
         world.confirm(3)
         await asyncio.sleep(5)
         assert not requests

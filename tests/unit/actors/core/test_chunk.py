@@ -20,13 +20,13 @@ from raylite.actors.core.chunk import (
     parse_chunk_metadata,
     parse_chunks_metadata,
 )
-from raylite.policies.bookmark import Bookmark, extend_log_digest, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark, extend_log_digest
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Member, Members
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
-START = initial_bookmark("db")
+START = empty_log_bookmark("db")
 MEMBERS = Members((Member("follower:0", "a1"), Member("follower:1", "b1")), (Member("follower:2", "c1"),))
 
 

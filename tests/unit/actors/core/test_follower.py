@@ -18,11 +18,11 @@ from raylite.actors.core.log_effects import (
     StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogBase, LogIndex
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 
 MEMBERS = members_of("a,b,c")
-START = initial_bookmark(DATABASE)
+START = empty_log_bookmark(DATABASE)
 LOGS = ["1/1", "1/2", "1/3*2"], ["2/2", "2/3", "2/4"], ["3/3", "3/4{a,b,c|b,c,d}", "3/5"]
 BRANCH_AT = {1: "0/0", 2: "1/1", 3: "2/2"}
 COMMITTED = ["0/0", "1/1", "2/2", "3/3", "3/4", "3/5"]
@@ -34,7 +34,7 @@ class Disk:
     def __init__(self, start: Bookmark) -> None:
         self.start = start
         self.chunks: list[Chunk] = []
-        self.promised, self.committed = 0, start
+        self.promised, self.commit_position = 0, start
         self.discarded = False
 
     def write(self, effect: core.Effect) -> None:
@@ -49,9 +49,11 @@ class Disk:
                 assert effect.epoch > self.promised
                 self.promised = effect.epoch
             case StoreCommitPosition():
-                assert effect.committed.sequence > self.committed.sequence
-                assert effect.committed in [chunk.position for chunk in self.chunks if chunk.is_last_in_entry]
-                self.committed = effect.committed
+                assert effect.commit_position.sequence > self.commit_position.sequence
+                assert effect.commit_position in [
+                    chunk.position for chunk in self.chunks if chunk.is_last_in_entry
+                ]
+                self.commit_position = effect.commit_position
             case StoreLogDiscarded():
                 self.discarded = True
             case _:
@@ -77,29 +79,29 @@ class Leaders:
                 self.entries.encoded(self.entries.name_of(chunk.position)) for chunk in path
             ]
 
-    def append(self, data: st.DataObject, number: int) -> m.Append:
+    def append(self, data: st.DataObject, number: int) -> m.AppendRequest:
         """Some run of one leader's log, with some mark that it may have confirmed by then."""
         epoch = data.draw(st.integers(1, 3))
         positions, encoded = self.positions[epoch], self.encoded[epoch]
         first = data.draw(st.integers(0, len(encoded)))
         end = data.draw(st.integers(first, len(encoded)))
-        committed = [
+        commit_position = [
             position
             for position in map(self.entries.positions.__getitem__, COMMITTED)
             if position in positions
         ]
-        return m.Append(
+        return m.AppendRequest(
             DATABASE, "a.1", number, epoch, directory(epoch), positions[first], encoded[first:end], positions[end],
-            data.draw(st.sampled_from(committed)),
+            data.draw(st.sampled_from(commit_position)),
         )  # fmt: skip
 
 
-def request(data: st.DataObject, number: int) -> m.Append | m.Promise:
+def request(data: st.DataObject, number: int) -> m.AppendRequest | m.EpochPromiseRequest:
     """An append of some leader, or somebody's wish to become one."""
     if data.draw(st.booleans()):
         return LEADERS.append(data, number)
     epoch = data.draw(st.integers(1, 6))
-    return m.Promise(DATABASE, "a.1", number, epoch, directory(epoch))
+    return m.EpochPromiseRequest(DATABASE, "a.1", number, epoch, directory(epoch))
 
 
 def directory(epoch: int) -> str:
@@ -131,19 +133,19 @@ def check_reply(disk: Disk, reply: m.FollowerReply) -> None:
     """Everything that an answer vouches for was written before it."""
     positions = [disk.start, *(chunk.position for chunk in disk.chunks)]
     match reply:
-        case m.Appended():
+        case m.AppendReply():
             assert disk.promised >= reply.epoch
-            assert reply.position in positions
-        case m.Promised():
+            assert reply.match_position in positions
+        case m.EpochPromiseReply():
             ends = [disk.start, *(chunk.position for chunk in disk.chunks if chunk.is_last_in_entry)]
             assert disk.promised == reply.epoch
             assert reply.tail == ends[-1]
-            assert reply.committed == disk.committed
+            assert reply.commit_position == disk.commit_position
         case m.StaleEpoch():
             assert disk.promised == reply.epoch
         case m.LogMismatch():
             assert disk.promised == reply.epoch
-            assert reply.tail in positions
+            assert reply.last_entry_position in positions
         case m.NoSuchLog():
             assert disk.discarded
         case _:
@@ -162,7 +164,7 @@ def check_state(log: core.FollowerLog, disk: Disk) -> None:
         again.members,
         again.epoch_table,
     )
-    assert (log.promised_epoch, log.commit_position) == (disk.promised, disk.committed)
+    assert (log.promised_epoch, log.commit_position) == (disk.promised, disk.commit_position)
 
 
 @given(st.data())
@@ -176,34 +178,40 @@ def test_no_promise_is_given_to_another_while_a_lease_runs(data: st.DataObject) 
         message = request(data, number)
         for effect in [*log.receive(message, message, now), *log.tick(now)]:
             match effect:
-                case core.SendReply(reply_to=m.Append() as asked, message=m.Appended(lease_granted=True)):
-                    until, holder, epoch = now + DEFAULT_CONFIG.lease_seconds, asked.directory, asked.epoch
-                case core.SendReply(reply_to=m.Append() as asked, message=m.LogMismatch()) if (
+                case core.SendReply(
+                    reply_to=m.AppendRequest() as asked, message=m.AppendReply(lease_granted=True)
+                ):
+                    until, holder, epoch = (
+                        now + DEFAULT_CONFIG.lease_seconds,
+                        asked.leader_directory_id,
+                        asked.epoch,
+                    )
+                case core.SendReply(reply_to=m.AppendRequest() as asked, message=m.LogMismatch()) if (
                     asked.epoch > epoch
                 ):
                     until, epoch = now, asked.epoch
-                case core.SendReply(reply_to=m.Promise() as asked, message=m.Promised()):
-                    assert now >= until or holder == asked.directory
+                case core.SendReply(reply_to=m.EpochPromiseRequest() as asked, message=m.EpochPromiseReply()):
+                    assert now >= until or holder == asked.leader_directory_id
                 case _:
                     pass
 
 
 def test_a_leader_is_told_of_a_full_disk_in_answer_to_each_request_that_it_counts_on() -> None:
     asked: list[m.FollowerRequest] = [
-        m.Append(DATABASE, "a.1", 7, 3, "", START, [], START, START),
-        m.Promise(DATABASE, "a.1", 7, 3, ""),
-        m.Rebase(DATABASE, "a.1", 7, 3, LogBase(START, MEMBERS)),
+        m.AppendRequest(DATABASE, "a.1", 7, 3, "", START, [], START, START),
+        m.EpochPromiseRequest(DATABASE, "a.1", 7, 3, ""),
+        m.ResetLogBaseRequest(DATABASE, "a.1", 7, 3, LogBase(START, MEMBERS)),
     ]
     assert [core.disk_full_reply(one) for one in asked] == [m.DiskFull(DATABASE, 7, 3)] * 3
-    assert core.disk_full_reply(m.Join(DATABASE)) is None
+    assert core.disk_full_reply(m.CreateLogRequest(DATABASE)) is None
 
 
 def test_a_leader_is_missed_when_the_lease_that_it_was_given_is_over_and_was_not_released() -> None:
     log = core.FollowerLog(DATABASE, "a.1", StoredLog(LogIndex(START, MEMBERS)), promised=1, started=0.0)
     assert log.seconds_since_lease_expired(100.0) == 0.0
-    beat = m.Append(DATABASE, "a.1", 1, 1, directory(1), START, [], START, START)
+    beat = m.AppendRequest(DATABASE, "a.1", 1, 1, directory(1), START, [], START, START)
     log.receive(beat, None, 10.0)
     assert log.seconds_since_lease_expired(11.0) == 0.0
     assert log.seconds_since_lease_expired(13.0 + DEFAULT_CONFIG.lease_seconds) == 3.0
-    log.receive(m.ReleaseLease(DATABASE, "a.1", 1), None, 15.0)
+    log.receive(m.ReleaseLeaseRequest(DATABASE, "a.1", 1), None, 15.0)
     assert log.seconds_since_lease_expired(100.0) == 0.0

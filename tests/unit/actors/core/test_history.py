@@ -8,11 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.core.history import LogHistory
-from raylite.policies.bookmark import Bookmark, extend_log_digest, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark, extend_log_digest
 from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import MAX_KEPT_LOG_DIGESTS
 
-START = initial_bookmark("db")
+START = empty_log_bookmark("db")
 
 
 def chain(after: Bookmark, epochs: list[int], salt: bytes = b"") -> list[Bookmark]:
@@ -48,7 +48,7 @@ def test_places_of_the_log_belong_and_those_of_another_branch_do_not(
     branch = chain(root[-1] if root else START, others, salt=b"other")
     assert all(belongs(history, position) for position in [START, *log])
     assert not any(belongs(history, position) for position in branch)
-    assert [history.reaches_position(position) for position in log] == [True] * len(log)
+    assert [history.ends_at_or_after(position) for position in log] == [True] * len(log)
     assert history.last_entry_position == log[-1]
 
 
@@ -68,9 +68,9 @@ def test_what_is_not_remembered_is_judged_by_the_epoch_of_its_sequence(
 def test_another_database_s_bookmark_is_refused_wherever_it_points() -> None:
     history = LogHistory(START)
     with pytest.raises(BookmarkError, match="another database"):
-        history.check_bookmark(initial_bookmark("another"))
+        history.check_bookmark(empty_log_bookmark("another"))
     with pytest.raises(BookmarkError, match="another database"):
-        history.check_same_database(initial_bookmark("another"))
+        history.check_same_database(empty_log_bookmark("another"))
 
 
 def test_the_end_itself_needs_the_right_digest() -> None:

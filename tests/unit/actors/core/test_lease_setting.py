@@ -12,11 +12,11 @@ from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import AdoptedLog
-from raylite.policies.bookmark import initial_bookmark
+from raylite.actors.core.takeover import LogChosenAtTakeover
+from raylite.policies.bookmark import empty_log_bookmark
 
 MEMBERS = members_of("a,b,c")
-START = initial_bookmark(DATABASE)
+START = empty_log_bookmark(DATABASE)
 
 
 def follower(lease_seconds: float, *, promised: int = 0, started: float = 0.0) -> FollowerLog:
@@ -24,18 +24,18 @@ def follower(lease_seconds: float, *, promised: int = 0, started: float = 0.0) -
     return FollowerLog(DATABASE, "i", held, promised=promised, started=started, lease_seconds=lease_seconds)
 
 
-def heartbeat(number: int) -> m.Append:
-    return m.Append(DATABASE, "i", number, 1, "old", START, [], START, START)
+def heartbeat(number: int) -> m.AppendRequest:
+    return m.AppendRequest(DATABASE, "i", number, 1, "old", START, [], START, START)
 
 
 def promise_time(log: FollowerLog, now: float) -> float:
     """Ask for a promise as a new primary, and return when the follower gives it."""
-    effects = log.receive(m.Promise(DATABASE, "i", 1, 2, "new"), None, now)
+    effects = log.receive(m.EpochPromiseRequest(DATABASE, "i", 1, 2, "new"), None, now)
     while not effects:
         now += 1 / 16
         effects = log.tick(now)
     assert isinstance(effects[-1], SendReply)
-    assert isinstance(effects[-1].message, m.Promised)
+    assert isinstance(effects[-1].message, m.EpochPromiseReply)
     return now
 
 
@@ -46,7 +46,7 @@ def test_primary_stops_reading_before_any_follower_promises(
     primary_seconds: float, follower_seconds: float, restart_seconds: float | None
 ) -> None:
     core = PrimaryStateMachine(DATABASE, "shop", MEMBERS, "old", jitter=0.0, lease_seconds=primary_seconds)
-    core.become_leader(AdoptedLog(1, START, START, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
+    core.become_leader(LogChosenAtTakeover(1, START, START, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
     logs = {follower_peer_id(member): follower(follower_seconds) for member in MEMBERS.current}
     for peer, log in logs.items():
         (probe,) = core.on_follower_connected(peer, 0.0)

@@ -13,7 +13,7 @@ from tests.scenarios.names import DATABASE, Entries, members_of
 from raylite.actors.core.chunk import Chunk, EntryKind
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import JournalRecordLocation, LogIndex
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members
 
@@ -123,9 +123,9 @@ def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_chunks_to_the_d
     """So it is with followers that join later: without cold storage they kept the whole log in memory."""
     entries = Entries()
     chunks = entries.make(
-        initial_bookmark(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))]
+        empty_log_bookmark(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))]
     )
-    held = StoredLog(LogIndex(initial_bookmark(DATABASE), None, chunks), chunks[-1].position)
+    held = StoredLog(LogIndex(empty_log_bookmark(DATABASE), None, chunks), chunks[-1].position)
     held.log_index.chunk_journal_locations += [
         JournalRecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)
     ]
@@ -133,6 +133,6 @@ def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_chunks_to_the_d
     assert len(held.log_index.chunks) == 9
     assert held.log_start_with_metadata is not None
     assert (held.base_position, held.log_start_with_metadata.members) == (
-        initial_bookmark(DATABASE),
+        empty_log_bookmark(DATABASE),
         members_of("a,b,c"),
     )

@@ -8,11 +8,11 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.follower import FollowerLog
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.quorum import Member, Members
 
-PLACE = initial_bookmark("db")
+PLACE = empty_log_bookmark("db")
 MEMBERS = Members(tuple(Member(f"follower:{number}", "mine") for number in range(5)))
 
 
@@ -22,7 +22,7 @@ def follower(*, promised: int = 0) -> FollowerLog:
 
 
 def hear(log: FollowerLog, epoch: int, now: float) -> None:
-    beat = m.Append("db", "mine", 1, epoch, f"directory-{epoch}", PLACE, [], PLACE, PLACE)
+    beat = m.AppendRequest("db", "mine", 1, epoch, f"directory-{epoch}", PLACE, [], PLACE, PLACE)
     log.receive(beat, None, now)
 
 
@@ -45,14 +45,16 @@ def test_nobody_is_missed_who_was_not_heard_since_the_start(promised: int) -> No
 def test_whoever_released_his_lease_is_not_missed() -> None:
     log = follower()
     hear(log, 1, 10.0)
-    log.receive(m.ReleaseLease("db", "mine", 1), None, 11.0)
+    log.receive(m.ReleaseLeaseRequest("db", "mine", 1), None, 11.0)
     assert log.seconds_since_lease_expired(1000.0) == 0
 
 
 def test_a_successor_that_never_came_is_missed_like_the_one_before() -> None:
     log = follower()
     hear(log, 1, 10.0)
-    log.receive(m.Promise("db", "mine", 1, 2, "another"), None, 10.0 + DEFAULT_CONFIG.lease_seconds)
+    log.receive(
+        m.EpochPromiseRequest("db", "mine", 1, 2, "another"), None, 10.0 + DEFAULT_CONFIG.lease_seconds
+    )
     assert log.seconds_since_lease_expired(10.0 + 2 * DEFAULT_CONFIG.lease_seconds) > 0
     hear(log, 2, 20.0)
     assert log.seconds_since_lease_expired(20.0 + DEFAULT_CONFIG.lease_seconds) == 0

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raylite.actors.core.progress import PeerProgress, PeerState
-from raylite.policies.bookmark import initial_bookmark
-from raylite.policies.limits import HEARTBEAT_SECONDS, RETRY_DELAY_SECONDS
+from raylite.actors.core.progress import PeerProgress, PeerReplicationState
+from raylite.policies.bookmark import empty_log_bookmark
+from raylite.policies.limits import LEADER_HEARTBEAT_INTERVAL_SECONDS, RETRY_DELAY_SECONDS
 from raylite.policies.quorum import Member
 
-START = initial_bookmark("db")
+START = empty_log_bookmark("db")
 NEVER = float("-inf")
 OVERDUE = 4 * RETRY_DELAY_SECONDS
 
@@ -17,18 +17,18 @@ OVERDUE = 4 * RETRY_DELAY_SECONDS
 def streaming(now: float = 0.0) -> PeerProgress:
     """A follower that agreed with everything below ordinal 3."""
     peer = PeerProgress("a/1", Member("a", "1"), START, now)
-    peer.start_probe(3, START, 1, now)
+    peer.enter_probing_state(3, START, 1, now)
     peer.record_send(1, 0, now)
     peer.record_ack(1, now, lease_granted=True)
     peer.start_streaming_from(3, START)
     return peer
 
 
-def busy(state: PeerState, now: float) -> PeerProgress:
+def busy(state: PeerReplicationState, now: float) -> PeerProgress:
     """A peer that was asked what it holds, or for which what it lacks is being read, since `now`."""
     peer = streaming()
-    if state is PeerState.PROBING:
-        peer.start_probe(3, START, 9, now)
+    if state is PeerReplicationState.PROBING:
+        peer.enter_probing_state(3, START, 9, now)
     else:
         peer.start_catch_up(START, now)
     return peer
@@ -67,7 +67,7 @@ def test_what_was_on_its_way_over_a_lost_connection_is_never_answered() -> None:
     peer = streaming()
     peer.record_send(2, 10, 5.0)
     peer.disconnect()
-    peer.start_probe(3, START, 3, 6.0)
+    peer.enter_probing_state(3, START, 3, 6.0)
     peer.record_ack(2, 6.0, lease_granted=True)
     assert peer.lease_started_at == 0.0
 
@@ -93,8 +93,10 @@ def test_only_so_many_bytes_are_on_their_way() -> None:
     assert not peer.can_send_chunks(100)
 
 
-@pytest.mark.parametrize("state", [PeerState.PROBING, PeerState.CATCHING_UP])
-def test_nothing_is_streamed_to_a_peer_of_which_it_is_not_known_what_it_holds(state: PeerState) -> None:
+@pytest.mark.parametrize("state", [PeerReplicationState.PROBING, PeerReplicationState.CATCHING_UP])
+def test_nothing_is_streamed_to_a_peer_of_which_it_is_not_known_what_it_holds(
+    state: PeerReplicationState,
+) -> None:
     peer = busy(state, 0.0)
     assert peer.state is state
     assert not peer.can_send_chunks(1 << 20)
@@ -104,7 +106,7 @@ def test_nothing_is_streamed_to_a_peer_of_which_it_is_not_known_what_it_holds(st
 def test_answers_to_what_was_sent_before_a_probe_are_not_expected() -> None:
     peer = streaming()
     peer.record_send(2, 10, 0.0)
-    peer.start_probe(3, START, 3, 0.0)
+    peer.enter_probing_state(3, START, 3, 0.0)
     assert not peer.was_message_sent_since_probe(2)
     assert peer.was_message_sent_since_probe(3)
     peer.disconnect()
@@ -140,8 +142,8 @@ def test_a_peer_is_stuck_when_the_oldest_message_has_no_answer_and_nothing_else_
     assert not peer.is_reply_overdue(100.0)
 
 
-@pytest.mark.parametrize("state", [PeerState.PROBING, PeerState.CATCHING_UP])
-def test_a_question_or_a_read_that_is_not_answered_is_stuck_too(state: PeerState) -> None:
+@pytest.mark.parametrize("state", [PeerReplicationState.PROBING, PeerReplicationState.CATCHING_UP])
+def test_a_question_or_a_read_that_is_not_answered_is_stuck_too(state: PeerReplicationState) -> None:
     peer = busy(state, 5.0)
     assert not peer.is_reply_overdue(4.99 + OVERDUE)
     assert peer.is_reply_overdue(5.01 + OVERDUE)
@@ -150,8 +152,8 @@ def test_a_question_or_a_read_that_is_not_answered_is_stuck_too(state: PeerState
 def test_a_heartbeat_is_due_when_nothing_was_sent_for_a_while() -> None:
     peer = streaming()
     peer.record_send(2, 10, 1.0)
-    assert not peer.is_heartbeat_due(0.99 + HEARTBEAT_SECONDS)
-    assert peer.is_heartbeat_due(1.01 + HEARTBEAT_SECONDS)
+    assert not peer.is_heartbeat_due(0.99 + LEADER_HEARTBEAT_INTERVAL_SECONDS)
+    assert peer.is_heartbeat_due(1.01 + LEADER_HEARTBEAT_INTERVAL_SECONDS)
 
 
 def test_a_read_that_came_to_nothing_is_tried_again_unless_the_disk_is_full() -> None:

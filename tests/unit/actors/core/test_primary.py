@@ -11,7 +11,7 @@ from raylite.actors.core.gate import ResponseAwaitingCommit
 from raylite.actors.core.primary import PrimaryPhase, PrimaryStateMachine
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import BookmarkError, NotPrimary, Overloaded
 from raylite.policies.limits import LEASE_CLOCK_DRIFT_SECONDS, WAITING_QUERIES
 
@@ -26,11 +26,11 @@ def reign(entries: Entries) -> PrimaryStateMachine:
     core.tick(0.0)
     for peer in (A, B):
         core.on_follower_connected(peer, 0.0)
-        core.on_reply(peer, m.Promised(DATABASE, 0, 1, start, start, start, MEMBERS), 0.0)
+        core.on_reply(peer, m.EpochPromiseReply(DATABASE, 0, 1, start, start, start, MEMBERS), 0.0)
     (first,) = entries.make(start, ["1/1"])
     core.replicate([first], 0.0)
     for number, peer in enumerate((A, B), 1):
-        core.on_reply(peer, m.Appended(DATABASE, number, 1, first.position), 0.0)
+        core.on_reply(peer, m.AppendReply(DATABASE, number, 1, first.position), 0.0)
     core.on_replay_finished()
     assert core.phase is PrimaryPhase.OPEN
     return core
@@ -38,22 +38,22 @@ def reign(entries: Entries) -> PrimaryStateMachine:
 
 def test_so_many_queries_run_or_wait_and_no_more_until_one_is_dismissed() -> None:
     core = reign(Entries())
-    assert core.query_gate is not None
+    assert core.query_response_gate is not None
     for _ in range(2 * WAITING_QUERIES):
-        core.query_gate.admit(None, 0.0)
+        core.query_response_gate.admit(None, 0.0)
     with pytest.raises(Overloaded):
-        core.query_gate.admit(None, 0.0)
-    core.query_gate.release_query_slot()
-    core.query_gate.admit(None, 0.0)
+        core.query_response_gate.admit(None, 0.0)
+    core.query_response_gate.release_query_slot()
+    core.query_response_gate.admit(None, 0.0)
 
 
 def test_who_is_refused_takes_no_place() -> None:
     core = reign(Entries())
     core.stop()
-    assert core.query_gate is not None
+    assert core.query_response_gate is not None
     for _ in range(2 * WAITING_QUERIES + 1):
         with pytest.raises(NotPrimary):
-            core.query_gate.admit(None, 0.0)
+            core.query_response_gate.admit(None, 0.0)
 
 
 def test_connections_are_needed_to_all_members_and_to_newcomers() -> None:
@@ -81,7 +81,7 @@ def test_what_is_committed_is_unknown_until_the_reign_has_a_log() -> None:
     core = PrimaryStateMachine(DATABASE, "shop", MEMBERS, "directory", jitter=0.0)
     core.on_peer_disconnected(A)
     assert core.commit_position is None
-    assert core.query_gate is None
+    assert core.query_response_gate is None
     assert core.on_fetch_reply(A, m.NoSuchLog(DATABASE, 0), [], 0.0) == []
     assert core.on_chunks_unavailable(A, 0, 0.0) == []
     assert core.change_members(MEMBERS.current, 0.0) == []
@@ -101,7 +101,7 @@ def test_followers_that_are_connected_are_asked_as_the_reign_begins() -> None:
     for peer in (A, B, C):
         core.on_follower_connected(peer, 0.0)
     core.on_peer_disconnected(B)
-    promised = m.Promised(DATABASE, 0, 1, start, start, start, MEMBERS)
+    promised = m.EpochPromiseReply(DATABASE, 0, 1, start, start, start, MEMBERS)
     assert core.on_reply(A, promised, 0.0) == []
     begun = core.on_reply(B, promised, 0.0)
     assert [effect.peer_id for effect in begun if isinstance(effect, SendAppend)] == [A, C]
@@ -115,17 +115,17 @@ def test_the_followers_that_agree_are_told() -> None:
 
 def test_another_database_s_bookmark_is_refused_even_where_a_later_reign_is_possible() -> None:
     core = reign(Entries())
-    assert core.query_gate is not None
-    foreign = msgspec.structs.replace(initial_bookmark("another"), epoch=7, sequence=7)
+    assert core.query_response_gate is not None
+    foreign = msgspec.structs.replace(empty_log_bookmark("another"), epoch=7, sequence=7)
     with pytest.raises(BookmarkError):
-        core.query_gate.admit(foreign, 0.0)
+        core.query_response_gate.admit(foreign, 0.0)
     beyond_the_lease = m.MIN_LEASE_SECONDS - LEASE_CLOCK_DRIFT_SECONDS
     for number, peer in enumerate((A, B), 3):
         core.on_reply(
-            peer, m.LogMismatch(DATABASE, number, 1, foreign, initial_bookmark(DATABASE)), beyond_the_lease
+            peer, m.LogMismatch(DATABASE, number, 1, foreign, empty_log_bookmark(DATABASE)), beyond_the_lease
         )
     with pytest.raises(BookmarkError):
-        core.query_gate.admit(foreign, beyond_the_lease)
+        core.query_response_gate.admit(foreign, beyond_the_lease)
 
 
 def test_promises_of_others_than_the_members_count_for_nothing() -> None:
@@ -133,7 +133,9 @@ def test_promises_of_others_than_the_members_count_for_nothing() -> None:
     core = PrimaryStateMachine(DATABASE, "shop", MEMBERS, "directory", jitter=0.0)
     core.tick(0.0)
     for peer in (A, "a/2", "x/x.1"):
-        assert core.on_reply(peer, m.Promised(DATABASE, 0, 1, start, start, start, MEMBERS), 0.0) == []
+        assert (
+            core.on_reply(peer, m.EpochPromiseReply(DATABASE, 0, 1, start, start, start, MEMBERS), 0.0) == []
+        )
         assert core.on_follower_connected("x/x.1", 0.0) == []
     assert core.phase is PrimaryPhase.TAKING_OVER
 
@@ -141,18 +143,18 @@ def test_promises_of_others_than_the_members_count_for_nothing() -> None:
 def test_gate_holds_every_admitted_query_including_transaction_steps() -> None:
     entries = Entries()
     core = reign(entries)
-    assert core.query_gate is not None
+    assert core.query_response_gate is not None
     assert core.commit_position is not None
     (pending,) = entries.make(core.commit_position, ["1/2"])
     core.replicate([pending], 0.0)
     for number in range(3 * WAITING_QUERIES):
-        core.query_gate.admit(None, 0.0, in_transaction=number >= 2 * WAITING_QUERIES)
+        core.query_response_gate.admit(None, 0.0, in_transaction=number >= 2 * WAITING_QUERIES)
         assert (
-            core.query_gate.on_query_finished(
+            core.query_response_gate.on_query_finished(
                 ResponseAwaitingCommit(number, pending.position, True, 30.0), 0.0
             )
             == []
         )
     with pytest.raises(Overloaded):
-        core.query_gate.admit(None, 0.0, in_transaction=True)
-    assert len(core.query_gate.on_committed(pending.position, 0.0)) == 3 * WAITING_QUERIES
+        core.query_response_gate.admit(None, 0.0, in_transaction=True)
+    assert len(core.query_response_gate.on_committed(pending.position, 0.0)) == 3 * WAITING_QUERIES

@@ -27,11 +27,11 @@ class File:
 
     def carry_out(self, effect: core.Effect) -> None:
         match effect:
-            case core.WriteChunks():
+            case core.AppendChunksToWal():
                 for chunk, data in zip(effect.chunks, effect.encoded, strict=True):
                     assert parse_chunk_metadata(self.positions()[-1], data) == chunk
                     self.chunks.append(chunk)
-            case core.TruncateChunks():
+            case core.TruncateWalChunks():
                 kept = self.positions().index(effect.position)
                 assert kept >= self.shown, "readers have seen that"
                 del self.chunks[kept:]
@@ -41,8 +41,8 @@ class File:
                 assert self.chunks[end - 1].is_last_in_entry
                 self.shown = end
             case core.ReplyToLeader():
-                if isinstance(effect.message, m.Appended):
-                    assert effect.message.position in self.positions()
+                if isinstance(effect.message, m.AppendReply):
+                    assert effect.message.match_position in self.positions()
             case core.RebuildReplica():
                 raise AssertionError(f"nobody asked for it: {effect.reason}")
 
@@ -71,7 +71,9 @@ def test_what_a_replica_shows_is_committed_and_in_its_file(data: st.DataObject) 
         end = data.draw(st.integers(first, len(path)))
         mark = data.draw(st.sampled_from([position for position in allowed if position in positions]))
         chunks = [ENTRIES.encoded(ENTRIES.name_of(chunk.position)) for chunk in path[first:end]]
-        message = m.Append(DATABASE, "", number, epoch, "", positions[first], chunks, positions[end], mark)
+        message = m.AppendRequest(
+            DATABASE, "", number, epoch, "", positions[first], chunks, positions[end], mark
+        )
         before = log.reader_visible_position
         for effect in log.receive(message):
             file.carry_out(effect)
@@ -79,7 +81,7 @@ def test_what_a_replica_shows_is_committed_and_in_its_file(data: st.DataObject) 
         assert log.reader_visible_position >= before
         assert log.reader_visible_position == before or log.reader_visible_position.sequence <= mark.sequence
         assert file.positions()[file.shown] == log.reader_visible_position
-        assert file.chunks[file.shown :] == log.unpublished_chunks
+        assert file.chunks[file.shown :] == log.chunks_hidden_from_readers
         assert log.last_chunk_position == file.positions()[-1]
         assert log.log_history.last_entry_position == log.reader_visible_position
 
@@ -89,10 +91,12 @@ def test_a_copy_that_could_not_write_holds_nothing_behind_what_it_shows() -> Non
     first, second, third = entries.make(entries.positions["0/0"], ["1/1", "1/2", "1/3"])
     log = core.ReplicaLog(DATABASE, first.position)
     data = [entries.encoded("1/2"), entries.encoded("1/3")]
-    log.receive(m.Append(DATABASE, "", 1, 1, "", first.position, data, third.position, second.position))
-    log.roll_back(first.position)
+    log.receive(
+        m.AppendRequest(DATABASE, "", 1, 1, "", first.position, data, third.position, second.position)
+    )
+    log.reset_to_visible_position(first.position)
     assert (log.reader_visible_position, log.last_chunk_position) == (first.position, first.position)
     (answer,) = log.receive(
-        m.Append(DATABASE, "", 2, 1, "", third.position, [], third.position, third.position)
+        m.AppendRequest(DATABASE, "", 2, 1, "", third.position, [], third.position, third.position)
     )
     assert answer == core.ReplyToLeader(m.LogMismatch(DATABASE, 2, 1, first.position, first.position))

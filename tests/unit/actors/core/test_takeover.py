@@ -7,13 +7,13 @@ from hypothesis import strategies as st
 from tests.scenarios.names import member_of, members_of
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.takeover import AdoptedLog, Takeover
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.actors.core.takeover import LogChosenAtTakeover, PrimaryTakeover
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.limits import RETRY_DELAY_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
 
-START = initial_bookmark("db")
+START = empty_log_bookmark("db")
 OLD, BOTH, NEW = members_of("a,b,c"), members_of("a,b,c|c,d,e"), members_of("c,d,e")
 EVERYONE = BOTH.all_members
 Log = tuple[Bookmark, Bookmark, Members, int]
@@ -47,7 +47,7 @@ def followers(draw: st.DrawFn) -> dict[Member, Log]:
 def test_what_is_adopted_is_the_newest_of_a_quorum_s_logs(
     logs: dict[Member, Log], data: st.DataObject
 ) -> None:
-    takeover = Takeover("db", OLD, "directory", jitter=data.draw(st.sampled_from([0.0, 0.5, 1.0])))
+    takeover = PrimaryTakeover("db", OLD, "directory", jitter=data.draw(st.sampled_from([0.0, 0.5, 1.0])))
     promised = {member: log[3] for member, log in logs.items()}
     answers: list[tuple[Member, m.FollowerReply]] = []
     now = 0.0
@@ -68,58 +68,62 @@ def test_what_is_adopted_is_the_newest_of_a_quorum_s_logs(
             assert not takeover.on_member_connected(EVERYONE[0])
             assert takeover.on_reply(member, reply, now) is None
             return
-    assert takeover.adopted_log is None
+    assert takeover.chosen_follower_log is None
 
 
-def answer(log: Log, promised: dict[Member, int], member: Member, ask: m.Promise) -> m.FollowerReply:
+def answer(
+    log: Log, promised: dict[Member, int], member: Member, ask: m.EpochPromiseRequest
+) -> m.FollowerReply:
     """What a follower with this log says, and promises by it."""
     if ask.epoch <= promised[member]:
-        return m.StaleEpoch("db", ask.number, promised[member])
+        return m.StaleEpoch("db", ask.message_number, promised[member])
     promised[member] = ask.epoch
     tail, mark, members, _ = log
-    return m.Promised("db", ask.number, ask.epoch, tail, mark, START, members)
+    return m.EpochPromiseReply("db", ask.message_number, ask.epoch, tail, mark, START, members)
 
 
 def check(
-    adopted: AdoptedLog,
-    takeover: Takeover,
+    adopted: LogChosenAtTakeover,
+    takeover: PrimaryTakeover,
     logs: dict[Member, Log],
     promised: dict[Member, int],
 ) -> None:
     """A quorum of the members in the adopted log has promised, and none of these has a newer log."""
-    agreeing = list(takeover.promises)
+    agreeing = list(takeover.epoch_promises_by_member)
     assert all(promised[member] >= adopted.epoch for member in agreeing)
     ranks = [(logs[member][0].epoch, logs[member][0].sequence) for member in agreeing]
     assert (adopted.tail.epoch, adopted.tail.sequence) == max(ranks)
-    assert logs[adopted.source][0] == adopted.tail
-    assert adopted.members == logs[adopted.source][2]
+    assert logs[adopted.source_follower][0] == adopted.tail
+    assert adopted.members == logs[adopted.source_follower][2]
     assert is_quorum(adopted.members, agreeing)
-    assert adopted.committed.sequence == max(logs[member][1].sequence for member in agreeing)
+    assert adopted.commit_position.sequence == max(logs[member][1].sequence for member in agreeing)
 
 
 def test_all_that_answer_lead_to_the_end() -> None:
-    takeover = Takeover("db", OLD, "directory", jitter=0.0)
+    takeover = PrimaryTakeover("db", OLD, "directory", jitter=0.0)
     promised = {member: number for number, member in enumerate(OLD.all_members)}
     log = position(1, 1), START, OLD, 0
     for _ in range(4):
         for ask in takeover.tick(0.0):
             takeover.on_reply(ask.member, answer(log, promised, ask.member, ask.message), 0.0)
-    assert takeover.adopted_log is not None
+    assert takeover.chosen_follower_log is not None
     assert takeover.epoch == 3
 
 
 def test_who_has_not_answered_is_asked_again_and_not_before_a_promise_may_have_waited() -> None:
-    takeover = Takeover("db", OLD, "directory", jitter=0.0)
+    takeover = PrimaryTakeover("db", OLD, "directory", jitter=0.0)
     asked = takeover.tick(10.0)
     assert [ask.member for ask in asked] == list(OLD.all_members)
     assert takeover.tick(10.0 + 2 * DEFAULT_CONFIG.lease_seconds - 0.01) == []
     again = takeover.tick(10.0 + 2 * DEFAULT_CONFIG.lease_seconds)
     assert [ask.member for ask in again] == list(OLD.all_members)
-    assert {ask.message.number for ask in again}.isdisjoint(ask.message.number for ask in asked)
+    assert {ask.message.message_number for ask in again}.isdisjoint(
+        ask.message.message_number for ask in asked
+    )
 
 
 def test_nobody_is_asked_at_a_connection_between_two_attempts() -> None:
-    takeover = Takeover("db", OLD, "directory", jitter=1.0)
+    takeover = PrimaryTakeover("db", OLD, "directory", jitter=1.0)
     assert takeover.on_member_connected(member_of("a")) == []
     takeover.tick(0.0)
     assert [ask.message.epoch for ask in takeover.on_member_connected(member_of("a"))] == [1]

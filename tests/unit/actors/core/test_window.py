@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.core.chunk import Chunk, EntryKind
-from raylite.actors.core.window import ChunkWindow
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.actors.core.window import RecentLogChunkWindow
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 
-START = initial_bookmark("db")
+START = empty_log_bookmark("db")
 
 
 def entry(sequence: int, count: int, size: int) -> list[Chunk]:
@@ -35,17 +35,17 @@ def test_a_window_is_the_end_of_a_list(
         chunk for sequence, shape in enumerate(shapes, 1) for chunk in entry(sequence, shape[0], shape[1])
     ]
     everything = everything[: len(everything) - missing]  # the last entry may be incomplete
-    window = ChunkWindow(START)
+    window = RecentLogChunkWindow(START)
     for chunk in everything:
         window.add(chunk)
     check(window, everything)
     for limit, keep in shrinks:
-        before, first = window.size_bytes, window.first_ordinal
-        window.shrink(limit, keep)
+        before, first = window.size_bytes, window.first_chunk_ordinal
+        window.evict_to_byte_limit(limit, keep)
         check(window, everything)
-        assert window.first_ordinal <= max(first, keep)
-        assert window.first_ordinal == first or before > limit
-        assert window.size_bytes <= limit or next_entry(everything, window.first_ordinal) > keep
+        assert window.first_chunk_ordinal <= max(first, keep)
+        assert window.first_chunk_ordinal == first or before > limit
+        assert window.size_bytes <= limit or next_entry(everything, window.first_chunk_ordinal) > keep
 
 
 def next_entry(chunks: list[Chunk], first: int) -> int:
@@ -55,14 +55,14 @@ def next_entry(chunks: list[Chunk], first: int) -> int:
     )
 
 
-def check(window: ChunkWindow, everything: list[Chunk]) -> None:
+def check(window: RecentLogChunkWindow, everything: list[Chunk]) -> None:
     """The window tells what the list does."""
     positions = [START, *(chunk.position for chunk in everything)]
-    inside = range(window.first_ordinal, len(everything) + 1)
-    assert window.end_ordinal == len(everything)
-    assert window.start_position == positions[window.first_ordinal]
-    assert window.first_ordinal == 0 or everything[window.first_ordinal - 1].is_last_in_entry
-    assert window.size_bytes == sum(chunk.size_bytes for chunk in everything[window.first_ordinal :])
+    inside = range(window.first_chunk_ordinal, len(everything) + 1)
+    assert window.end_chunk_ordinal == len(everything)
+    assert window.start_position == positions[window.first_chunk_ordinal]
+    assert window.first_chunk_ordinal == 0 or everything[window.first_chunk_ordinal - 1].is_last_in_entry
+    assert window.size_bytes == sum(chunk.size_bytes for chunk in everything[window.first_chunk_ordinal :])
     assert [window.chunk_ordinal_after_position(position) for position in positions] == [
         ordinal if ordinal in inside else None for ordinal in range(len(positions))
     ]
@@ -70,14 +70,14 @@ def check(window: ChunkWindow, everything: list[Chunk]) -> None:
         positions[ordinal] for ordinal in inside
     ]
     assert (
-        list(window.chunks_in_range(window.first_ordinal, window.end_ordinal))
-        == everything[window.first_ordinal :]
+        list(window.chunks_in_range(window.first_chunk_ordinal, window.end_chunk_ordinal))
+        == everything[window.first_chunk_ordinal :]
     )
     for ordinal in inside:
         ends = [
             end
-            for end in range(window.first_ordinal + 1, ordinal + 1)
+            for end in range(window.first_chunk_ordinal + 1, ordinal + 1)
             if everything[end - 1].is_last_in_entry
         ]
-        assert window.round_down_to_entry_end(ordinal) == (ends[-1] if ends else window.first_ordinal)
-        assert list(window.chunks_in_range(ordinal, window.end_ordinal)) == everything[ordinal:]
+        assert window.round_down_to_entry_end(ordinal) == (ends[-1] if ends else window.first_chunk_ordinal)
+        assert list(window.chunks_in_range(ordinal, window.end_chunk_ordinal)) == everything[ordinal:]

@@ -15,8 +15,8 @@ from tests.unit.log_model import entries, first_needed
 from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower.checkpoint import (
-    Checkpoint,
-    CheckpointEntry,
+    DatabaseCheckpointEntry,
+    JournalCheckpoint,
     ReplayStartRecord,
     decode,
 )
@@ -26,7 +26,7 @@ from raylite.policies.errors import Corrupt
 
 DIRECTORY = Path("/journal")
 kept = st.builds(
-    CheckpointEntry,
+    DatabaseCheckpointEntry,
     st.text(min_size=1, max_size=20),
     st.text(max_size=20),
     st.integers(0, 1 << 32),
@@ -39,11 +39,13 @@ kept = st.builds(
     st.booleans(),
 )
 checkpoints = st.builds(
-    Checkpoint, st.integers(1, 1 << 60), st.lists(kept, max_size=3).map(tuple[CheckpointEntry, ...])
+    JournalCheckpoint,
+    st.integers(1, 1 << 60),
+    st.lists(kept, max_size=3).map(tuple[DatabaseCheckpointEntry, ...]),
 )
 
 
-def written(checkpoint: Checkpoint) -> tuple[Disk, bytes]:
+def written(checkpoint: JournalCheckpoint) -> tuple[Disk, bytes]:
     disk = Disk()
     disk.make_directory(DIRECTORY)
     log_checkpoint.write(disk, DIRECTORY, checkpoint)
@@ -52,7 +54,9 @@ def written(checkpoint: Checkpoint) -> tuple[Disk, bytes]:
 
 
 @given(checkpoints, checkpoints)
-def test_the_newest_is_read_and_survives_a_power_loss(before: Checkpoint, now: Checkpoint) -> None:
+def test_the_newest_is_read_and_survives_a_power_loss(
+    before: JournalCheckpoint, now: JournalCheckpoint
+) -> None:
     disk, _ = written(before)
     log_checkpoint.write(disk, DIRECTORY, now)
     disk.lose_power()
@@ -60,7 +64,7 @@ def test_the_newest_is_read_and_survives_a_power_loss(before: Checkpoint, now: C
 
 
 @given(checkpoints, st.data())
-def test_any_changed_or_missing_byte_is_damage(checkpoint: Checkpoint, data: st.DataObject) -> None:
+def test_any_changed_or_missing_byte_is_damage(checkpoint: JournalCheckpoint, data: st.DataObject) -> None:
     _, encoded = written(checkpoint)
     assert decode(encoded) == checkpoint
     at = data.draw(st.integers(0, len(encoded) - 1))
@@ -73,7 +77,7 @@ def test_any_changed_or_missing_byte_is_damage(checkpoint: Checkpoint, data: st.
 
 
 def test_damaged_version_byte_is_damage_and_not_another_version() -> None:
-    _, encoded = written(Checkpoint(3, ()))
+    _, encoded = written(JournalCheckpoint(3, ()))
     for version in set(range(256)) - {encoded[4]}:
         with pytest.raises(Corrupt):
             decode(encoded[:4] + bytes([version]) + encoded[5:])
@@ -81,7 +85,9 @@ def test_damaged_version_byte_is_damage_and_not_another_version() -> None:
 
 def test_version_1_keeps_its_bytes() -> None:
     payload = b"\x92\x03\x90"
-    assert written(Checkpoint(3, ()))[1] == b"RLJC\x01\0\0\0" + zlib.crc32(payload).to_bytes(4) + payload
+    assert (
+        written(JournalCheckpoint(3, ()))[1] == b"RLJC\x01\0\0\0" + zlib.crc32(payload).to_bytes(4) + payload
+    )
 
 
 @given(st.binary(max_size=200))
@@ -91,7 +97,7 @@ def test_no_other_bytes_are_a_checkpoint(data: bytes) -> None:
 
 
 def test_a_damaged_one_counts_as_none() -> None:
-    disk, encoded = written(Checkpoint(3, ()))
+    disk, encoded = written(JournalCheckpoint(3, ()))
     disk.flip(DIRECTORY / log_checkpoint.CHECKPOINT_FILE_NAME, len(encoded) - 1)
     assert log_checkpoint.read(disk, DIRECTORY) is None
 

@@ -27,13 +27,13 @@ from raylite.actors.storage.directory import (
 )
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies import limits
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Answer, Failure, Query, Rows, StatementMeta, Value
 from raylite.policies.quorum import Member, Members
 
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"i{n}") for n in range(5)))
-ORIGIN = initial_bookmark("db")
+ORIGIN = empty_log_bookmark("db")
 
 
 def replies(effects: Sequence[core.Effect]) -> list[m.FollowerReply]:
@@ -42,25 +42,31 @@ def replies(effects: Sequence[core.Effect]) -> list[m.FollowerReply]:
 
 def test_a_follower_that_was_told_knows_nothing_any_more_and_never_joins_again() -> None:
     log = core.FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, MEMBERS)), promised=3, started=0.0)
-    log.receive(m.Append("db", "i0", 1, 4, "dir", ORIGIN, [], ORIGIN, ORIGIN), None, 10.0)
-    first, answer = log.receive(m.Drop("db"), None, 10.0)
-    assert (first, replies([answer])) == (StoreDatabaseDeleted(), [m.Dropped("db")])
-    assert replies(log.receive(m.Drop("db"), None, 11.0)) == [m.Dropped("db")]
+    log.receive(m.AppendRequest("db", "i0", 1, 4, "dir", ORIGIN, [], ORIGIN, ORIGIN), None, 10.0)
+    first, answer = log.receive(m.DeleteDatabaseLogRequest("db"), None, 10.0)
+    assert (first, replies([answer])) == (StoreDatabaseDeleted(), [m.DeleteDatabaseLogReply("db")])
+    assert replies(log.receive(m.DeleteDatabaseLogRequest("db"), None, 11.0)) == [
+        m.DeleteDatabaseLogReply("db")
+    ]
     late: list[m.FollowerRequest] = [
-        m.Join("db"), m.InspectLog("db"), m.Bootstrap("db", "i0", MEMBERS), m.Promise("db", "i0", 7, 9, "dir"),
-        m.Append("db", "i0", 7, 9, "dir", ORIGIN, [], ORIGIN, ORIGIN), m.ReadChunks("db", "i0", ORIGIN, 1),
+        m.CreateLogRequest("db"), m.LogStatusRequest("db"), m.BootstrapLogRequest("db", "i0", MEMBERS),
+        m.EpochPromiseRequest("db", "i0", 7, 9, "dir"),
+        m.AppendRequest("db", "i0", 7, 9, "dir", ORIGIN, [], ORIGIN, ORIGIN), m.ReadChunksRequest("db",
+        "i0", ORIGIN, 1),
     ]  # fmt: skip
     for message in late:
         effects = log.receive(message, None, 12.0)
-        number = getattr(message, "number", 0)
-        assert effects == [core.SendReply(None, m.NoSuchLog("db", number, False, True))]
+        message_number = getattr(message, "message_number", 0)
+        assert effects == [core.SendReply(None, m.NoSuchLog("db", message_number, False, True))]
     assert not log.tick(100.0)
     assert log.seconds_since_lease_expired(100.0) == 0
 
 
 def test_one_that_gave_the_database_up_drops_it_all_the_same() -> None:
     log = core.FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, None)), discarded=True, started=0.0)
-    assert replies(log.receive(m.Drop("db"), None, 1.0)) == [m.Dropped("db")]
+    assert replies(log.receive(m.DeleteDatabaseLogRequest("db"), None, 1.0)) == [
+        m.DeleteDatabaseLogReply("db")
+    ]
     assert (log.is_database_deleted, log.is_discarded_as_corrupt) == (True, False)
 
 
@@ -71,7 +77,7 @@ def test_a_primary_that_hears_of_it_ends_its_reign_for_good(phase: PrimaryPhase)
     assert not primary.on_reply("follower:0/i0", m.NoSuchLog("db", 1), 0.0)
     assert primary.phase is phase
     effects = primary.on_reply("follower:0/i0", m.NoSuchLog("db", 1, False, True), 0.0)
-    assert any(isinstance(one, lead.Fenced) for one in effects)
+    assert any(isinstance(one, lead.FencedByHigherEpoch) for one in effects)
     assert primary.phase is PrimaryPhase.OVER
 
 
@@ -82,11 +88,11 @@ class Told:
         self.heard: list[str] = []
         self.silent: set[str] = set()
 
-    async def ask(self, follower: str, message: m.Drop) -> object:
+    async def ask(self, follower: str, message: m.DeleteDatabaseLogRequest) -> object:
         if follower in self.silent:
             raise Unreachable(follower, "it is away")
         self.heard.append(follower)
-        return m.Dropped(message.database)
+        return m.DeleteDatabaseLogReply(message.database_id)
 
 
 class Table:
@@ -117,20 +123,20 @@ def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_
 
     async def rounds() -> None:
         told.silent = {"follower:1"}
-        await removal.run([one for one in everyone if one != "follower:2"], 0)
+        await removal.drop_deleted_database_logs([one for one in everyone if one != "follower:2"], 0)
         assert sorted(told.heard) == ["follower:0", "follower:3", "follower:4", "follower:5"]
         told.silent = set()
         for _ in range(2):
-            await removal.run(everyone, LATER_US - 1)
+            await removal.drop_deleted_database_logs(everyone, LATER_US - 1)
             assert sorted(told.heard) == everyone
         told.silent, told.heard = {"follower:1"}, []
-        await removal.run(everyone, LATER_US)
+        await removal.drop_deleted_database_logs(everyone, LATER_US)
         assert table.rows
         told.silent = set()
-        await removal.run(everyone, LATER_US)
+        await removal.drop_deleted_database_logs(everyone, LATER_US)
         assert sorted(told.heard) == everyone
         assert not table.rows
-        await removal.run(everyone, LATER_US)
+        await removal.drop_deleted_database_logs(everyone, LATER_US)
         assert not removal.may_have_databases_to_drop
 
     asyncio.run(rounds())
@@ -139,9 +145,9 @@ def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_
 def test_one_that_never_had_members_is_forgotten_once_all_who_are_there_were_told() -> None:
     told, table = Told(), Table(None)
     asyncio.run(
-        FollowerDataRemover(Catalogue("registry", table.ask), told.ask, cold=False).run(
-            ["follower:0"], LATER_US
-        )
+        FollowerDataRemover(
+            Catalogue("registry", table.ask), told.ask, cold=False
+        ).drop_deleted_database_logs(["follower:0"], LATER_US)
     )
     assert not table.rows
 

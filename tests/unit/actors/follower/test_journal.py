@@ -30,7 +30,7 @@ from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined, 
 from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.actors.follower.segment import list_segment_numbers
 from raylite.actors.storage.files import RealFileSystem
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Corrupt, ForeignDirectory, StorageFailed, StorageFull, Unreachable
 from raylite.policies.quorum import Members
 
@@ -64,7 +64,7 @@ def test_what_was_written_is_recovered_with_all_that_a_follower_needs() -> None:
     )
     log, index = held.stored_log, held.log_index
     assert (log.base_position, log.commit_position, index.last_entry_position) == (
-        initial_bookmark("a"),
+        empty_log_bookmark("a"),
         position_of(made[1]),
         position_of(made[2]),
     )
@@ -116,7 +116,7 @@ def test_state_kept_up_by_apply_equals_what_a_start_recovers() -> None:
 def test_the_chunks_of_an_entry_that_was_not_completed_are_cut_for_good() -> None:
     disk = Disk()
     journal = opened(disk)
-    large = entry("a", initial_bookmark("a"), chunks=3)
+    large = entry("a", empty_log_bookmark("a"), chunks=3)
     journal.write([*begin("a"), *large[:2]])
     journal.sync()
     journal = reopened(disk, journal)
@@ -201,8 +201,8 @@ def test_a_database_that_was_dropped_stays_so_and_is_never_joined_again() -> Non
     "change",
     [
         StorePromisedEpoch(1),
-        StoreLogTruncation(initial_bookmark("b")),
-        StoreCommitPosition(initial_bookmark("b")),
+        StoreLogTruncation(empty_log_bookmark("b")),
+        StoreCommitPosition(empty_log_bookmark("b")),
     ],
 )
 def test_changes_of_a_database_that_was_never_joined_are_damage(
@@ -226,7 +226,7 @@ def test_changes_that_cannot_follow_raise_and_change_nothing() -> None:
     before = shown(held)
     for change in (
         made[1].change,
-        StoreLogTruncation(initial_bookmark("a")),
+        StoreLogTruncation(empty_log_bookmark("a")),
         StoreLogTruncation(position_of(made[2])),
         StoreCommitPosition(position_of(made[2])),
     ):
@@ -364,7 +364,7 @@ def test_a_journal_says_that_it_has_no_room_once_its_next_segment_cannot_be_rese
     made = [*begin("a"), *entries("a", 100)]
     disk.capacity = 24 << 10
     end = 0
-    while journal.has_space:
+    while journal.has_disk_space:
         journal.write(made[end : end + 1])
         journal.sync()
         journal.preallocate_segment_if_needed()
@@ -372,15 +372,15 @@ def test_a_journal_says_that_it_has_no_room_once_its_next_segment_cannot_be_rese
     for record in made[end : end + 3]:  # what is under way is stored all the same
         journal.write([record])
     journal.sync()
-    assert not journal.has_space
+    assert not journal.has_disk_space
     disk.capacity = 1 << 20
     journal.preallocate_segment_if_needed()
-    assert journal.has_space
+    assert journal.has_disk_space
     for record in made[end + 3 :]:
         journal.write([record])
         journal.sync()
         journal.preallocate_segment_if_needed()
-        assert journal.has_space
+        assert journal.has_disk_space
 
 
 def test_a_journal_that_refused_something_says_so_until_a_segment_is_reserved() -> None:
@@ -390,11 +390,11 @@ def test_a_journal_that_refused_something_says_so_until_a_segment_is_reserved() 
     with pytest.raises(StorageFull):
         journal.write(entries("a", 1, size=30_000))
     for _ in range(2):
-        assert not journal.has_space
+        assert not journal.has_disk_space
         journal.preallocate_segment_if_needed()
     disk.capacity = 1 << 20
     journal.preallocate_segment_if_needed()
-    assert journal.has_space
+    assert journal.has_disk_space
 
 
 def test_a_full_disk_keeps_a_place_for_promises() -> None:
@@ -541,7 +541,7 @@ def test_a_disk_that_cannot_reserve_for_another_reason_breaks_the_journal(tmp_pa
 
 def test_a_part_whose_segments_were_removed_meanwhile_is_missed_and_ends_nothing(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path, OWNER, segment_bytes=256 << 10)
-    position = initial_bookmark("shop")
+    position = empty_log_bookmark("shop")
     part = UnindexedLogRange(LogBase(position, Members(())), position, 7, 8)
     with pytest.raises(Corrupt, match="a segment file is missing"):
         journal.read_unindexed_chunks("shop", part, position, 1000)

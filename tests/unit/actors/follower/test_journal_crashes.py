@@ -25,7 +25,7 @@ from tests.unit.log_model import (
 )
 
 from raylite.actors.core.log_index import JournalRecordLocation
-from raylite.actors.follower.checkpoint import Checkpoint
+from raylite.actors.follower.checkpoint import JournalCheckpoint
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import JournalRecord
 from raylite.actors.follower.recovered_log import RecoveredLog
@@ -47,7 +47,7 @@ class Life:
     def start(self) -> Journal:
         """Opens the journal; it must hold `certain` and a prefix of `uncertain`, and then that is certain."""
         journal = opened(self.disk)
-        self._stored, self._written, self._reached = journal.recovered_logs, [], journal.newest_segment
+        self._stored, self._written, self._reached = journal.recovered_logs, [], journal.newest_segment_number
         found = observe(journal)
         state = copied(self.certain)
         reached = [copied(state)]
@@ -101,9 +101,9 @@ class Life:
             apply(self.certain, record)
         self.uncertain = []
         for record, location in self._written:
-            state = self._stored.setdefault(record.database, RecoveredLog(record.database))
+            state = self._stored.setdefault(record.database_id, RecoveredLog(record.database_id))
             state.apply_change(record.change, location)
-            self._reached = location.segment
+            self._reached = location.segment_number
         self._written = []
         if self.random.random() < 0.3:
             for state in self._stored.values():
@@ -165,7 +165,7 @@ def test_power_may_fail_at_every_step_at_which_segments_go(
     batches, steps, whole = 60, list[range](), Life(seed)
     discard = Journal.delete_segments
 
-    def observed(journal: Journal, checkpoint: Checkpoint) -> None:
+    def observed(journal: Journal, checkpoint: JournalCheckpoint) -> None:
         before = whole.disk.steps
         discard(journal, checkpoint)
         if whole.disk.steps > before:

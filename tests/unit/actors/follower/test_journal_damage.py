@@ -27,7 +27,7 @@ from raylite.actors.follower.segment import (
     list_segment_numbers,
     segment_path,
 )
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 
 
@@ -270,7 +270,7 @@ def test_a_page_made_to_look_like_a_record_is_not_read_as_one() -> None:
         ChunkPages((1,), (forged.to_bytes().ljust(4096, b"\0"),)),
     )
     disk = Disk()
-    chunk = JournalRecord("a", StoreChunk(parse_chunk_metadata(initial_bookmark("a"), encoded), encoded))
+    chunk = JournalRecord("a", StoreChunk(parse_chunk_metadata(empty_log_bookmark("a"), encoded), encoded))
     (found,) = stored(disk, [*begin("a"), chunk])
     disk.flip(segment(1), found[-1].offset)
     journal = opened(disk)

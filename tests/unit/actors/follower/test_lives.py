@@ -17,7 +17,7 @@ from raylite.actors.core.log_effects import StoreChunk
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.stream.codec import WireMessage
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.quorum import Member, Members
 
 MEMBERS = Members((Member("follower:1", "mine"),))
@@ -33,7 +33,7 @@ class Leader:
         self._begin()
 
     def _begin(self) -> None:
-        self.base = self.committed = initial_bookmark(self.database)
+        self.base = self.committed = empty_log_bookmark(self.database)
         self.log: list[StoreChunk] = []
 
     @property
@@ -62,11 +62,11 @@ class Leader:
 
     async def _join(self, life: Life) -> None:
         """Anew, if it was there before."""
-        joined = await life.ask(m.Join(self.database, self.incarnation))
-        assert isinstance(joined, m.Joined)
+        joined = await life.ask(m.CreateLogRequest(self.database, self.incarnation))
+        assert isinstance(joined, m.CreateLogReply)
         assert joined.incarnation != self.incarnation
         self.incarnation = joined.incarnation
-        await life.ask(m.Bootstrap(self.database, self.incarnation, MEMBERS))
+        await life.ask(m.BootstrapLogRequest(self.database, self.incarnation, MEMBERS))
         await life.ask(self._reign())
 
     async def _contradict(self, life: Life) -> None:
@@ -90,10 +90,10 @@ class Leader:
         self.log += chunks
         return self._append(previous, chunks)
 
-    def _append(self, previous: Bookmark, chunks: list[StoreChunk]) -> m.Append:
+    def _append(self, previous: Bookmark, chunks: list[StoreChunk]) -> m.AppendRequest:
         self.number += 1
         position = chunks[-1].chunk.position if chunks else previous
-        return m.Append(
+        return m.AppendRequest(
             self.database, self.incarnation, self.number, self.epoch, "directory", previous,
             [one.encoded for one in chunks], position, self.committed,
         )  # fmt: skip
@@ -114,11 +114,11 @@ class Leader:
             ]
             if kept:
                 del self.log[self._random.choice(kept) :]
-        return m.Promise(self.database, self.incarnation, self.number, self.epoch, "directory")
+        return m.EpochPromiseRequest(self.database, self.incarnation, self.number, self.epoch, "directory")
 
     def _trim(self) -> m.FollowerRequest:
         positions = [one for one in self.positions if one.sequence <= self.committed.sequence]
-        return m.Compact(self.database, self.incarnation, self._random.choice(positions))
+        return m.CompactLogRequest(self.database, self.incarnation, self._random.choice(positions))
 
     def _rebase(self) -> m.FollowerRequest:
         """Now and then the follower has missed so much that it begins anew, far behind all that it has."""
@@ -129,24 +129,24 @@ class Leader:
             position = Bookmark(self.epoch, sequence, self.base.history, self._random.randbytes(12))
             base = LogBase(position, MEMBERS, ((1, 1), (self.epoch, sequence)), 8)
             self.base, self.committed, self.log = position, position, []
-        return m.Rebase(self.database, self.incarnation, self.number, self.epoch, base)
+        return m.ResetLogBaseRequest(self.database, self.incarnation, self.number, self.epoch, base)
 
 
 async def state(life: Life, database: str) -> object:
     """All that the follower says of a database."""
-    held = await life.ask(m.InspectLog(database))
-    if not isinstance(held, m.LogStatus):
+    held = await life.ask(m.LogStatusRequest(database))
+    if not isinstance(held, m.LogStatusReply):
         return held
-    missing = await life.ask(m.ReadChunks(database, held.incarnation, NOWHERE, 1))
+    missing = await life.ask(m.ReadChunksRequest(database, held.incarnation, NOWHERE, 1))
     assert isinstance(missing, m.PositionNotFound)
-    position, chunks = missing.base, list[bytes]()
-    while position != held.tail:
-        found = await life.ask(m.ReadChunks(database, held.incarnation, position, 8000))
-        assert isinstance(found, m.Chunks)
+    position, chunks = missing.log_base_position, list[bytes]()
+    while position != held.last_entry_position:
+        found = await life.ask(m.ReadChunksRequest(database, held.incarnation, position, 8000))
+        assert isinstance(found, m.ReadChunksReply)
         assert found.chunks
         chunks += found.chunks
         position = parse_chunks_metadata(position, found.chunks)[-1].position
-    alike = msgspec.structs.replace(held, lease_seconds=0, committed=missing.base)
+    alike = msgspec.structs.replace(held, lease_seconds_left=0, commit_position=missing.log_base_position)
     return alike, missing, chunks
 
 
@@ -203,8 +203,8 @@ def test_power_that_fails_before_the_answers_takes_nothing_that_was_committed(
         disk.lose_power()
         life = Life(disk)
         for leader, sequence in zip(led, committed, strict=True):
-            held = await life.ask(m.InspectLog(leader.database))
-            assert isinstance(held, m.LogStatus)
-            assert held.tail.sequence >= sequence
+            held = await life.ask(m.LogStatusRequest(leader.database))
+            assert isinstance(held, m.LogStatusReply)
+            assert held.last_entry_position.sequence >= sequence
 
     asyncio.run(asyncio.wait_for(main(), 60))

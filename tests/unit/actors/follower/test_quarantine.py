@@ -11,7 +11,7 @@ from tests.unit.log_model import DIRECTORY, begin, entries, opened
 
 from raylite.actors.follower import checkpoint, quarantine
 from raylite.actors.follower import segment as segments
-from raylite.actors.follower.checkpoint import Checkpoint
+from raylite.actors.follower.checkpoint import JournalCheckpoint
 from raylite.actors.follower.records import EncodedRecordFields, JournalRecord
 from raylite.policies import limits
 from raylite.policies.errors import UnsupportedVersion
@@ -33,14 +33,14 @@ def damaged(part="record"):
         disk.flip(path, 9)
         disk.flip(path, segments.DISK_BLOCK_BYTES + 9)
     else:
-        checkpoint.write(disk, DIRECTORY, Checkpoint(1, ()))
+        checkpoint.write(disk, DIRECTORY, JournalCheckpoint(1, ()))
         disk.flip(path := DIRECTORY / checkpoint.CHECKPOINT_FILE_NAME, 12)
     return disk, disk.bytes_of(path)
 
 
 def discard_everything(disk):
     journal = opened(disk)
-    journal.delete_segments(Checkpoint(journal.newest_segment, ()))
+    journal.delete_segments(JournalCheckpoint(journal.newest_segment_number, ()))
     journal.close()
     opened(disk).close()
 
@@ -118,7 +118,7 @@ def test_unknown_version_is_refused_without_a_write(write):
     three_segments(disk)
     with pytest.MonkeyPatch.context() as patch:
         write(disk, patch)
-        checkpoint.write(disk, DIRECTORY, Checkpoint(2, ()))  # a start would remove segment 1
+        checkpoint.write(disk, DIRECTORY, JournalCheckpoint(2, ()))  # a start would remove segment 1
     steps = disk.steps
     with pytest.raises(
         UnsupportedVersion, match=r"has (format version 9|kind 99), but raylite \S+ can only read"

@@ -44,7 +44,7 @@ from raylite.actors.follower.segment import (
     decode_header,
     encode_header,
 )
-from raylite.policies.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, initial_bookmark
+from raylite.policies.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.quorum import Member, Members
 
@@ -89,13 +89,13 @@ def test_records_come_back_as_they_were_one_behind_the_other(made: list[JournalR
     index, seen = 0, set[str]()
     for record, location in zip(made, locations, strict=True):
         head = head_of(data, index, offset + index)
-        seen.add(record.database)
-        assert (head.database, head.database_count_in_segment, head.segment_fsynced_offset) == (
-            record.database,
+        seen.add(record.database_id)
+        assert (head.database_id, head.database_count_in_segment, head.segment_fsynced_offset) == (
+            record.database_id,
             len(seen),
             77,
         )
-        assert (location.segment, location.offset, location.size_bytes) == (
+        assert (location.segment_number, location.offset, location.size_bytes) == (
             3,
             head.start_offset,
             head.end_offset - head.start_offset,
@@ -152,7 +152,7 @@ def test_a_mark_names_no_database_and_counts_for_none() -> None:
     encoder = RecordEncoder(1, SALT, 0, 40, {b"a"})
     encoder.add(SYNC_MARK_RECORD)
     head = head_of(encoder.to_bytes(), 0, 0)
-    assert (head.kind, head.database, head.database_count_in_segment, head.segment_fsynced_offset) == (
+    assert (head.kind, head.database_id, head.database_count_in_segment, head.segment_fsynced_offset) == (
         RecordKind.SYNC_MARK,
         "",
         1,
@@ -190,8 +190,13 @@ def test_a_record_of_a_database_whose_id_is_no_text_is_no_record() -> None:
 
 @pytest.mark.parametrize(
     "kind",
-    [RecordKind.COMMITTED, RecordKind.TRUNCATED, RecordKind.LOG_DISCARDED, RecordKind.DATABASE_DELETED],
+    [
+        RecordKind.COMMIT_POSITION_SET,
+        RecordKind.LOG_TRUNCATED,
+        RecordKind.LOG_DISCARDED,
+        RecordKind.DATABASE_DELETED,
+    ],
 )
 def test_a_payload_that_is_longer_than_its_kind_has_is_refused(kind: RecordKind) -> None:
     with pytest.raises(Corrupt):
-        decode_journal_change(kind, memoryview(initial_bookmark("a").pack() + b"x"))
+        decode_journal_change(kind, memoryview(empty_log_bookmark("a").pack() + b"x"))

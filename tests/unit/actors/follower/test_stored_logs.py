@@ -33,7 +33,7 @@ from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined
 from raylite.actors.follower.segment import segment_path
 from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import WriteBatcher
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import StorageFailed
 from raylite.policies.query import Failure
 from raylite.policies.quorum import Member, Members
@@ -81,11 +81,11 @@ class Life:
         return answer
 
 
-def append(first: int, end: int, *, number: int = 0, committed: int = 0, epoch: int = 1) -> m.Append:
+def append(first: int, end: int, *, number: int = 0, committed: int = 0, epoch: int = 1) -> m.AppendRequest:
     """Some entries of database a, from its leader of this epoch."""
-    positions = [initial_bookmark("a"), *map(position_of, ENTRIES)]
+    positions = [empty_log_bookmark("a"), *map(position_of, ENTRIES)]
     encoded = [chunk_of(one).encoded for one in ENTRIES[first:end]]
-    return m.Append(
+    return m.AppendRequest(
         "a", INCARNATION, number or end, epoch, "directory", positions[first], encoded,
         positions[end], positions[committed]
     )  # fmt: skip
@@ -106,7 +106,7 @@ def play(disk: Disk, body: Callable[[Life], Awaitable[None]]) -> Life:
 
 def numbers(answers: list[WireMessage]) -> list[int]:
     """Of which appends these are the answers."""
-    return [one.number for one in answers if isinstance(one, m.Appended)]
+    return [one.message_number for one in answers if isinstance(one, m.AppendReply)]
 
 
 def test_what_comes_in_one_turn_is_synced_once_and_answered_in_order_after_that() -> None:
@@ -165,15 +165,15 @@ def test_a_full_disk_takes_what_trims_a_log_however_many_reigns_that_log_tells_o
         disk.capacity = 0
         for one in made[1:]:
             position = position_of(one)
-            sent = m.Append("a", INCARNATION, 1, 300, "", end, [chunk_of(one).encoded], position, end)
+            sent = m.AppendRequest("a", INCARNATION, 1, 300, "", end, [chunk_of(one).encoded], position, end)
             answer = await life.ask(sent)
             if isinstance(answer, m.DiskFull):
                 break
             end = position
         assert isinstance(answer, m.DiskFull)
-        assert await life.ask(m.Compact("a", INCARNATION, position_of(made[9]))) == m.Compacted(
-            "a", position_of(made[9])
-        )
+        assert await life.ask(
+            m.CompactLogRequest("a", INCARNATION, position_of(made[9]))
+        ) == m.CompactLogReply("a", position_of(made[9]))
         assert not life.crashes
 
     asyncio.run(main())
@@ -186,17 +186,17 @@ def test_a_full_disk_gives_back_what_nobody_needs() -> None:
     async def main() -> None:
         stored(disk, begin("a"))
         life = Life(disk, 24 << 10)
-        trimmed = end = initial_bookmark("a")
+        trimmed = end = empty_log_bookmark("a")
         for one in entries("a", 100, size=1024):
             position = position_of(one)
-            sent = m.Append("a", INCARNATION, 1, 300, "", end, [chunk_of(one).encoded], position, end)
-            assert isinstance(await life.ask(sent), m.Appended)
+            sent = m.AppendRequest("a", INCARNATION, 1, 300, "", end, [chunk_of(one).encoded], position, end)
+            assert isinstance(await life.ask(sent), m.AppendReply)
             trimmed, end = end, position
         disk.capacity = 0
-        assert isinstance(await life.ask(m.Compact("a", INCARNATION, trimmed)), m.Compacted)
-        first = life.journal.oldest_segment
+        assert isinstance(await life.ask(m.CompactLogRequest("a", INCARNATION, trimmed)), m.CompactLogReply)
+        first = life.journal.oldest_segment_number
         life.logs.tick(1000.0)
-        assert first < life.journal.oldest_segment == life.journal.newest_segment
+        assert first < life.journal.oldest_segment_number == life.journal.newest_segment_number
         assert not life.crashes
 
     asyncio.run(main())
@@ -222,30 +222,30 @@ def test_a_full_disk_takes_no_append_and_changes_no_log_and_goes_on_once_there_i
     async def body(life: Life) -> None:
         await life.ask(append(0, 1))
         disk.capacity = 0
-        joined, end = await life.ask(m.Join("b")), initial_bookmark("b")
-        assert isinstance(joined, m.Joined)
+        joined, end = await life.ask(m.CreateLogRequest("b")), empty_log_bookmark("b")
+        assert isinstance(joined, m.CreateLogReply)
         answers: list[WireMessage] = []
         for one in map(chunk_of, entries("b", 60)):
             position = one.chunk.position
-            sent = m.Append(
-                "b", joined.incarnation, 7, 1, "", end, [one.encoded], position, initial_bookmark("b")
+            sent = m.AppendRequest(
+                "b", joined.incarnation, 7, 1, "", end, [one.encoded], position, empty_log_bookmark("b")
             )
             answers.append(await life.ask(sent))
             end = position
-        assert isinstance(answers[0], m.Appended)
+        assert isinstance(answers[0], m.AppendReply)
         assert answers[-1] == m.DiskFull("b", 7, 1)
         assert life.logs.disk_full_error
         assert await life.ask(append(1, 2)) == m.DiskFull("a", 2, 1)
         beat = await life.ask(append(1, 1, number=3, committed=1))
-        assert isinstance(beat, m.Appended)
+        assert isinstance(beat, m.AppendReply)
         assert not beat.has_space
-        promised = await life.ask(m.Promise("a", INCARNATION, 4, 2, "directory"))
-        assert isinstance(promised, m.Promised), "small records have room for longer"
+        promised = await life.ask(m.EpochPromiseRequest("a", INCARNATION, 4, 2, "directory"))
+        assert isinstance(promised, m.EpochPromiseReply), "small records have room for longer"
         assert promised.tail == position_of(ENTRIES[0])
         disk.capacity = 1 << 30
         life.logs.tick(10.0)
         assert life.logs.disk_full_error is None
-        assert isinstance(await life.ask(append(1, 2, epoch=2)), m.Appended)
+        assert isinstance(await life.ask(append(1, 2, epoch=2)), m.AppendReply)
 
     assert not play(disk, body).crashes
     disk.lose_power()
@@ -261,15 +261,16 @@ def test_a_disk_without_any_room_refuses_each_request_that_would_change_somethin
         disk.capacity = 0
         epoch = 2
         while isinstance(
-            answer := await life.ask(m.Promise("a", INCARNATION, 1, epoch, "directory")), m.Promised
+            answer := await life.ask(m.EpochPromiseRequest("a", INCARNATION, 1, epoch, "directory")),
+            m.EpochPromiseReply,
         ):
             epoch += 1
         assert answer == m.DiskFull("a", 1, epoch)
-        assert isinstance(await life.ask(m.Join("b")), Failure)
-        assert isinstance(await life.ask(m.Drop("a")), Failure)
-        held = await life.ask(m.InspectLog("a"))
-        assert isinstance(held, m.LogStatus)
-        assert held.promised == epoch - 1
+        assert isinstance(await life.ask(m.CreateLogRequest("b")), Failure)
+        assert isinstance(await life.ask(m.DeleteDatabaseLogRequest("a")), Failure)
+        held = await life.ask(m.LogStatusRequest("a"))
+        assert isinstance(held, m.LogStatusReply)
+        assert held.promised_epoch == epoch - 1
 
     assert not play(disk, body).crashes
 
@@ -291,7 +292,7 @@ def test_a_disk_that_fails_ends_the_process_and_answers_nobody(after: int) -> No
                 life.ask(append(0, 1))
         assert [type(one) for one in life.crashes] == [StorageFailed]
         with pytest.raises(StorageFailed):
-            life.ask(m.Join("b"))
+            life.ask(m.CreateLogRequest("b"))
 
     play(disk, body)
 
@@ -316,7 +317,7 @@ def test_closing_answers_and_keeps_what_waits() -> None:
     async def body(life: Life) -> None:
         asked = life.ask(append(0, 5))
         life.logs.close()
-        assert isinstance(await asked, m.Appended)
+        assert isinstance(await asked, m.AppendReply)
 
     play(disk, body)
     disk.lose_power()
@@ -327,12 +328,12 @@ def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_ser
     """Found by the simulated system, seed 22: the follower died of it at every start, and with it all its databases."""
     disk = Disk()
     (joined, *_) = stored(disk, begin("b"))[0]
-    disk.flip(segment_path(DIRECTORY, joined.segment), joined.offset + joined.size_bytes - 1)
+    disk.flip(segment_path(DIRECTORY, joined.segment_number), joined.offset + joined.size_bytes - 1)
 
     async def body(life: Life) -> None:
         assert life.logs.corrupt_database_ids == ["b"]
-        assert isinstance(await life.ask(m.InspectLog("a")), m.LogStatus)
-        assert isinstance(await life.ask(m.Join("b")), m.Joined)
+        assert isinstance(await life.ask(m.LogStatusRequest("a")), m.LogStatusReply)
+        assert isinstance(await life.ask(m.CreateLogRequest("b")), m.CreateLogReply)
 
     assert not play(disk, body).crashes
 
@@ -340,7 +341,7 @@ def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_ser
 @pytest.mark.parametrize("begins", [False, True])
 def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_are_gone(begins: bool) -> None:
     """What is left of it could be the end of another one, whose beginning is in the checkpoint."""
-    disk, positions = Disk(), [initial_bookmark("b"), *map(position_of, entries("b", 3))]
+    disk, positions = Disk(), [empty_log_bookmark("b"), *map(position_of, entries("b", 3))]
     written: list[tuple[JournalRecord, JournalRecordLocation]] = []
 
     async def body(life: Life) -> None:
@@ -352,14 +353,14 @@ def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_a
             return locations
 
         life.journal.write = noting  # type: ignore[method-assign]
-        joined = await life.ask(m.Join("b"))
-        assert isinstance(joined, m.Joined)
+        joined = await life.ask(m.CreateLogRequest("b"))
+        assert isinstance(joined, m.CreateLogReply)
         if begins:
             await _fill(life)
             base = LogBase(positions[3], Members((Member("follower:1", joined.incarnation),)))
-            await life.ask(m.Rebase("b", joined.incarnation, 1, 1, base))
+            await life.ask(m.ResetLogBaseRequest("b", joined.incarnation, 1, 1, base))
         life.logs.tick(1.0)
-        assert life.journal.oldest_segment > 1
+        assert life.journal.oldest_segment_number > 1
 
     async def fill_first(life: Life) -> None:
         await _fill(life)
@@ -367,39 +368,43 @@ def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_a
 
     play(disk, fill_first)
     change = StoreLogBase if begins else StoreFollowerJoined
-    (location,) = (at for one, at in written if one.database == "b" and isinstance(one.change, change))
+    (location,) = (at for one, at in written if one.database_id == "b" and isinstance(one.change, change))
     disk.kill()
-    disk.flip(segment_path(DIRECTORY, location.segment), location.offset + location.size_bytes - 1)
+    disk.flip(segment_path(DIRECTORY, location.segment_number), location.offset + location.size_bytes - 1)
     assert opened(disk).recovered_logs["b"].is_discarded_as_corrupt
 
 
 async def _fill(life: Life) -> None:
     """Begins one more segment, and has nothing in those before it that is needed."""
-    newest, held = life.journal.newest_segment, await life.ask(m.InspectLog("a"))
-    assert isinstance(held, m.LogStatus)
-    end = held.tail
-    while life.journal.newest_segment == newest:
+    newest, held = life.journal.newest_segment_number, await life.ask(m.LogStatusRequest("a"))
+    assert isinstance(held, m.LogStatusReply)
+    end = held.last_entry_position
+    while life.journal.newest_segment_number == newest:
         one = chunk_of(entry("a", end, size=4096)[0])
-        sent = m.Append("a", INCARNATION, 1, 1, "directory", end, [one.encoded], one.chunk.position, end)
+        sent = m.AppendRequest(
+            "a", INCARNATION, 1, 1, "directory", end, [one.encoded], one.chunk.position, end
+        )
         await life.ask(sent)
         end = one.chunk.position
-    await life.ask(m.Append("a", INCARNATION, 1, 1, "directory", end, [], end, end))
-    await life.ask(m.Compact("a", INCARNATION, end))
+    await life.ask(m.AppendRequest("a", INCARNATION, 1, 1, "directory", end, [], end, end))
+    await life.ask(m.CompactLogRequest("a", INCARNATION, end))
 
 
-async def _written(life: Life, database: str) -> m.Compact:
+async def _written(life: Life, database: str) -> m.CompactLogRequest:
     """Create a log with one committed entry, and return the request that trims it."""
-    joined = await life.ask(m.Join(database))
-    assert isinstance(joined, m.Joined)
+    joined = await life.ask(m.CreateLogRequest(database))
+    assert isinstance(joined, m.CreateLogReply)
     incarnation, one = joined.incarnation, chunk_of(entries(database, 1)[0])
-    await life.ask(m.Bootstrap(database, incarnation, Members((Member("follower:1", incarnation),))))
+    await life.ask(
+        m.BootstrapLogRequest(database, incarnation, Members((Member("follower:1", incarnation),)))
+    )
     position = one.chunk.position
     await life.ask(
-        m.Append(
-            database, incarnation, 1, 1, "", initial_bookmark(database), [one.encoded], position, position
+        m.AppendRequest(
+            database, incarnation, 1, 1, "", empty_log_bookmark(database), [one.encoded], position, position
         )
     )
-    return m.Compact(database, incarnation, position)
+    return m.CompactLogRequest(database, incarnation, position)
 
 
 def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
@@ -408,16 +413,16 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
     async def compact(life: Life, now: float) -> None:
         await _fill(life)
         life.logs.tick(now)
-        assert life.journal.oldest_segment == life.journal.newest_segment
+        assert life.journal.oldest_segment_number == life.journal.newest_segment_number
         whole = checkpoint_of(
             life.logs._logs_by_database.values(),
-            life.journal.oldest_segment,
+            life.journal.oldest_segment_number,
             map(make_deleted_database_entry, life.logs._deleted_databases),
         )
         found = checkpoint.read(disk, DIRECTORY)
         assert found is not None
-        assert (found.first_segment, set(found.database_entries)) == (
-            whole.first_segment,
+        assert (found.first_kept_segment_number, set(found.database_entries)) == (
+            whole.first_kept_segment_number,
             set(whole.database_entries),
         )
 
@@ -426,15 +431,15 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
         for trim in trims.values():
             await life.ask(trim)
         await compact(life, 10.0)
-        await life.ask(m.Promise("b", trims["b"].incarnation, 1, 7, ""))
-        await life.ask(m.Drop("c"))
+        await life.ask(m.EpochPromiseRequest("b", trims["b"].incarnation, 1, 7, ""))
+        await life.ask(m.DeleteDatabaseLogRequest("c"))
         life.logs.drop_obsolete_log("d")
         await compact(life, 20.0)
         life.logs.close()
         life = Life(disk)
         await compact(life, 30.0)
         await _written(life, "f")
-        await life.ask(m.Drop("f"))
+        await life.ask(m.DeleteDatabaseLogRequest("f"))
         await compact(life, 40.0)
 
     assert not play(disk, body).crashes
@@ -448,22 +453,22 @@ def test_compaction_waits_for_an_untrimmed_log_and_visits_no_idle_one(
         await life.ask(idle)
         await _fill(life)
         life.logs.tick(10.0)
-        assert life.journal.oldest_segment < life.journal.newest_segment
+        assert life.journal.oldest_segment_number < life.journal.newest_segment_number
         assert life.logs.leaderless_databases(math.inf, 1.0) == ["pinning"]
         await life.ask(pinning)
         life.logs.tick(20.0)
-        assert life.journal.oldest_segment == life.journal.newest_segment
+        assert life.journal.oldest_segment_number == life.journal.newest_segment_number
         pinning = await _written(life, "late")
         await _fill(life)
         life.logs.tick(30.0)
         with monkeypatch.context() as patch:
             for name in ("idle", "late"):
                 patch.delattr(life.logs._logs_by_database[name], "stored_log")  # any visit raises
-            await life.ask(m.Join("new"))
+            await life.ask(m.CreateLogRequest("new"))
             life.logs.tick(40.0)
         monkeypatch.delattr(life.logs._logs_by_database["idle"], "stored_log")
         await life.ask(pinning)
         life.logs.tick(50.0)
-        assert life.journal.oldest_segment == life.journal.newest_segment
+        assert life.journal.oldest_segment_number == life.journal.newest_segment_number
 
     assert not play(Disk(), body).crashes

@@ -9,20 +9,24 @@ import pytest
 from tests.unit.virtual_loop import run
 
 from raylite.actors.host import guest, guests
-from raylite.actors.host.guests import GuestSupervisor
+from raylite.actors.host.guests import HostedActorSupervisor
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
-from raylite.policies.hosting import HostAssignments
+from raylite.policies.hosting import HostActorAssignments
 from raylite.policies.quorum import Members
-from raylite.policies.system import PrimaryConfig, primary_name
+from raylite.policies.system import PrimaryConfig, primary_actor_name
 
 
 class Service:
     """Stands in for a primary. It opens in a second, and stops once `may_stop` is set."""
 
     def __init__(self, config, _settings, surroundings, hosting):
-        self.name, self.environment, self.query_responder = primary_name(config.database), surroundings, self
+        self.name, self.environment, self.query_responder = (
+            primary_actor_name(config.database),
+            surroundings,
+            self,
+        )
         self.is_fenced = self.is_stopped = False
         self.may_stop = asyncio.Event()
         self.may_stop.set()
@@ -31,7 +35,7 @@ class Service:
     def share_statistics_with_host_actor(self, _totals):
         pass
 
-    async def up(self):
+    async def wait_until_started(self):
         await asyncio.sleep(1)
 
     def fence(self):
@@ -46,7 +50,7 @@ class Host:
     def __init__(self):
         self.started, self.tasks = [], []
         self.environment = self.settings = self.query_responder = None
-        self.guests = GuestSupervisor(self, SimpleNamespace(host=self), lambda: None)
+        self.guests = HostedActorSupervisor(self, SimpleNamespace(host=self), lambda: None)
 
     def spawn(self, work):
         self.tasks.append(asyncio.create_task(work))
@@ -54,7 +58,7 @@ class Host:
     async def assign(self, version, opened=(), closed=(), *, complete=False, request=0):
         configs = tuple(PrimaryConfig(name, name, Members(()), "enam", "") for name in opened)
         await self.guests.apply_assignments(
-            HostAssignments(version, configs, tuple(map(primary_name, closed)), complete, request)
+            HostActorAssignments(version, configs, tuple(map(primary_actor_name, closed)), complete, request)
         )
 
     @property
@@ -112,13 +116,13 @@ def test_failed_guest_is_fenced_at_once_and_restarts_only_with_a_newer_list(in_h
     async def case(host):
         await host.assign(1, "ab", complete=True, request=host.guests.pending_assignments_request_id)
         first, earlier = host.started[0], host.guests.pending_assignments_request_id
-        first.environment.request_exit()
+        first.environment.request_actor_exit()
         assert first.is_fenced
         await asyncio.sleep(30)
         await host.assign(2, "ab", complete=True, request=earlier)
         assert host.running == ["b"]
         await host.assign(3, "ab", complete=True, request=host.guests.pending_assignments_request_id)
-        first.environment.crash(Unreachable("a", "a late fault of the first run"))
+        first.environment.crash_and_restart_actor(Unreachable("a", "a late fault of the first run"))
         assert sorted(host.running) == ["a", "b"]
         assert not host.guests.pending_assignments_request_id
 
@@ -131,7 +135,7 @@ def test_guest_that_keeps_failing_waits_longer_each_time(in_host):
         for version in range(1, 10):
             await host.assign(version, "a", complete=True, request=host.guests.pending_assignments_request_id)
             began = clock()
-            host.started[-1].environment.crash(Unreachable("a", "a fault"))
+            host.started[-1].environment.crash_and_restart_actor(Unreachable("a", "a fault"))
             while not host.guests.pending_assignments_request_id:
                 await asyncio.sleep(0.01)
             waits.append(clock() - began)
@@ -164,7 +168,7 @@ def test_restarted_host_opens_first_what_clients_ask_for(in_host):
         await host.assign(1, names, complete=True)
         assert host.running == names[: guests.MAX_CONCURRENT_BACKGROUND_STARTS]
         for name in names[:50:-1]:
-            host.guests.find_running_guest(primary_name(name))
+            host.guests.find_running_guest(primary_actor_name(name))
         assert len(host.running) == guests.MAX_CONCURRENT_PRIORITY_STARTS
         assert names[-1] in host.running
         await asyncio.sleep(60)

@@ -23,7 +23,9 @@ class Failing:
 
     def _start(self, surroundings):
         self.starts.append(now())
-        asyncio.get_running_loop().call_later(self._lifetime, surroundings.crash, RuntimeError("broken"))
+        asyncio.get_running_loop().call_later(
+            self._lifetime, surroundings.crash_and_restart_actor, RuntimeError("broken")
+        )
         return self
 
     async def stop(self):

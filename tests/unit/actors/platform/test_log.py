@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from raylite.actors.platform.log import Event, status_change_events
+from raylite.actors.platform.log import LogEvent, status_change_events
 from raylite.policies.status import ActorStatus
 
 PROGRAM = """
@@ -16,8 +16,8 @@ from raylite.policies import limits
 
 limits.LOG_BYTES = int(sys.argv[3])
 log.start_logging(Path(sys.argv[1]), sys.argv[2])
-log.write_event(log.Event("state", "serving", "primary", "weur", "shop", 3, "a bookmark"))
-log.write_event(log.Event("problem", "the disk is full"))
+log.write_log_event(log.LogEvent("state", "serving", "primary", "weur", "shop", 3, "a bookmark"))
+log.write_log_event(log.LogEvent("problem", "the disk is full"))
 log.write_audit_record(log.AuditRecord("app", "delete", "shop", log.AUDIT_OUTCOME_SUCCEEDED))
 try:
     1 / 0
@@ -81,4 +81,4 @@ def test_a_problem_is_told_once_and_when_it_is_over() -> None:
     one, two = "follower:1 does not answer", "follower:2 does not answer"
     assert told(status(one), status(one, two)) == [("problem", two)]
     (found,) = status_change_events(status(), status("full"))
-    assert found == Event("problem", "full", "replica", "weur", "shop")
+    assert found == LogEvent("problem", "full", "replica", "weur", "shop")

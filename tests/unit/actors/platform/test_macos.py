@@ -34,7 +34,7 @@ def failure(number):
 def fcntl(monkeypatch):
     fake = Mock()
     monkeypatch.setattr(macos, "fcntl", SimpleNamespace(fcntl=fake))
-    monkeypatch.setattr(machine, "_kernel", macos)
+    monkeypatch.setattr(machine, "_os_system_calls", macos)
     return fake
 
 
@@ -63,7 +63,7 @@ def test_every_durable_write_flushes_the_drive(fcntl, fsync, file, tmp_path):
     check(tmp_path / "file")
     RealFileSystem().sync_directory(tmp_path)
     check(tmp_path)
-    DataDirectory(tmp_path).ensure_system_record()
+    DataDirectory(tmp_path).ensure_installation_identity()
     check(tmp_path, tmp_path / "system.json")
     FolderStore(tmp_path / "cold").put("object", b"data")
     check(tmp_path / "cold", tmp_path / "cold" / "object")
@@ -75,7 +75,7 @@ def test_every_durable_write_flushes_the_drive(fcntl, fsync, file, tmp_path):
 @pytest.mark.parametrize("number", [errno.ENOTSUP, errno.ENOTTY, errno.EINVAL])
 def test_file_system_without_full_sync_gets_fsync(fcntl, fsync, file, number):
     fcntl.side_effect = failure(number)
-    machine.current_machine.sync_data(file)
+    machine.current_machine.fsync_file_data(file)
     fsync.assert_called_once_with(file)
 
 
@@ -83,13 +83,13 @@ def test_file_system_without_full_sync_gets_fsync(fcntl, fsync, file, number):
 def test_failed_full_sync_is_not_hidden_by_fsync(fcntl, fsync, file, number):
     fcntl.side_effect = failure(number)
     with pytest.raises(OSError, match=os.strerror(number)):
-        machine.current_machine.sync_data(file)
+        machine.current_machine.fsync_file_data(file)
     assert (fcntl.call_count, fsync.call_count) == (1, 0)
 
 
 def test_interrupted_full_sync_is_repeated(fcntl, fsync, file):
     fcntl.side_effect = [failure(errno.EINTR), 0]
-    machine.current_machine.sync(file)
+    machine.current_machine.fsync(file)
     assert (fcntl.call_count, fsync.call_count) == (2, 0)
 
 

@@ -47,7 +47,8 @@ def test_only_a_loop_that_stands_still_makes_no_progress(state, expected):
             is_measured = state == "spinning" and sys.platform == "linux"
             while (
                 is_measured
-                and (await progress.probe_event_loop_health(pid)).cpu_seconds < first.cpu_seconds + 0.1
+                and (await progress.probe_event_loop_health(pid)).loop_thread_cpu_seconds
+                < first.loop_thread_cpu_seconds + 0.1
             ):
                 await asyncio.sleep(0.05)
         return not (await progress.probe_event_loop_health(pid)).is_stalled

@@ -10,7 +10,7 @@ import pytest
 
 from raylite.actors.cold.access import StoreFencedError
 from raylite.actors.primary import replay
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 
 
 def test_cancellation_fences_the_download_and_waits_for_its_thread(tmp_path, monkeypatch):
@@ -20,12 +20,12 @@ def test_cancellation_fences_the_download_and_waits_for_its_thread(tmp_path, mon
         started.set()
         release.wait(30)
         with pytest.raises(StoreFencedError):
-            archive.inspect()
+            archive.read_state()
         fenced.set()
 
     async def main():
-        advance = replay.ArchiveReplay(
-            SimpleNamespace(cold=str(tmp_path), system_id="s"), "shop", initial_bookmark("shop")
+        advance = replay.ArchivedLogReplayer(
+            SimpleNamespace(cold=str(tmp_path), system_id="s"), "shop", empty_log_bookmark("shop")
         )
         task = asyncio.create_task(advance(None, None))
         assert await asyncio.to_thread(started.wait, 30)

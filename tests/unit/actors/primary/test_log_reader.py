@@ -17,17 +17,17 @@ from raylite.policies.quorum import Member
 
 FIRST, SECOND = Member("follower:0", "a"), Member("follower:1", "b")
 START = Bookmark(1, 1, b"\0" * 4, b"\0" * 12)
-FOUND = m.Chunks("shop", START, [b"a piece"], START, START)
+FOUND = m.ReadChunksReply("shop", START, [b"a piece"], START, START)
 
 
 class Follower:
     """One that answers, or hangs until the time it is given is over."""
 
-    def __init__(self, reply: m.Chunks | None) -> None:
+    def __init__(self, reply: m.ReadChunksReply | None) -> None:
         self.reply, self.asked = reply, 0
         self.connection = self
 
-    async def call(self, _request: m.ReadChunks, _seconds: float) -> m.Chunks:
+    async def call(self, _request: m.ReadChunksRequest, _seconds: float) -> m.ReadChunksReply:
         """What it holds."""
         self.asked += 1
         if self.reply is None:
@@ -61,14 +61,14 @@ def test_that_none_answers_is_an_error_of_this_system(monkeypatch: pytest.Monkey
 
 def test_one_that_lags_behind_does_not_speak_for_the_others() -> None:
     """Its disk is full, say: it answers, and holds nothing behind that place."""
-    nothing = m.Chunks("shop", START, [], START, START)
+    nothing = m.ReadChunksReply("shop", START, [], START, START)
     assert asyncio.run(reading({FIRST: Follower(nothing), SECOND: Follower(FOUND)}).read(START)) is FOUND
     assert asyncio.run(reading({FIRST: Follower(nothing), SECOND: Follower(nothing)}).read(START)) is nothing
 
 
 def test_nor_for_one_that_was_silent_once_and_has_more() -> None:
     second = Follower(None)
-    log = reading({FIRST: Follower(m.Chunks("shop", START, [], START, START)), SECOND: second})
+    log = reading({FIRST: Follower(m.ReadChunksReply("shop", START, [], START, START)), SECOND: second})
     asyncio.run(log.read(START))
     second.reply = FOUND
     assert asyncio.run(log.read(START)) is FOUND

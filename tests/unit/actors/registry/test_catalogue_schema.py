@@ -24,7 +24,9 @@ def catalogue(tmp_path):
 
 
 def state(catalogue):
-    return asyncio.run(catalogue.run("SELECT n, (SELECT max(number) FROM migrations) FROM counter"))[0]
+    return asyncio.run(
+        catalogue.run_statement("SELECT n, (SELECT max(number) FROM migrations) FROM counter")
+    )[0]
 
 
 @pytest.mark.parametrize("fate", ["lost", "committed", "committed late"])
@@ -67,13 +69,13 @@ def test_marker_tables_become_states(tmp_path):
         for name in ("active", "creating", "hibernated", "recovering"):
             has_log = name in ("active", "hibernated")
             insert = "INSERT INTO databases VALUES (?1, ?1, ?2, 'enam', '', 'auto', 0)"
-            await catalogue.run(insert, name, members if has_log else None)
-        await catalogue.run("INSERT INTO asleep VALUES ('creating', 0), ('hibernated', 0)")
-        await catalogue.run("INSERT INTO deleted VALUES ('told', NULL, 1), ('untold', NULL, 2)")
-        await catalogue.run("INSERT INTO told VALUES ('told')")
+            await catalogue.run_statement(insert, name, members if has_log else None)
+        await catalogue.run_statement("INSERT INTO asleep VALUES ('creating', 0), ('hibernated', 0)")
+        await catalogue.run_statement("INSERT INTO deleted VALUES ('told', NULL, 1), ('untold', NULL, 2)")
+        await catalogue.run_statement("INSERT INTO told VALUES ('told')")
         await catalogue.migrate()
         assert [one.state == one.name for one in await catalogue.list_databases()] == [True] * 4
-        assert (await catalogue.count(), await catalogue.count(awake=True)) == (4, 2)
+        assert (await catalogue.count_databases(), await catalogue.count_databases(awake=True)) == (4, 2)
         assert [one.database_id for one in await catalogue.tombstones_awaiting_follower_drop()] == ["untold"]
 
     asyncio.run(case())
@@ -86,8 +88,8 @@ def test_tombstone_without_a_placement_can_be_restored(tmp_path):
 
     async def case():
         await migrate(catalogue._run_statements, MIGRATIONS[:4])
-        await catalogue.run("INSERT INTO deleted VALUES ('id', NULL, 1, 0)")
-        await catalogue.run("INSERT INTO former VALUES ('id', 'shop', 'weur', 'disabled', '')")
+        await catalogue.run_statement("INSERT INTO deleted VALUES ('id', NULL, 1, 0)")
+        await catalogue.run_statement("INSERT INTO former VALUES ('id', 'shop', 'weur', 'disabled', '')")
         await catalogue.migrate()
         return await catalogue.find_last_deleted_database("shop")
 

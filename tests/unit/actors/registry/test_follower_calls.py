@@ -40,9 +40,12 @@ def test_all_share_one_connection_which_is_replaced_once_when_it_breaks() -> Non
         calls = FollowerClient(nobody, dial, "own")
         for count in (1, 2):
             asked = (
-                calls.call_on_shared_connection("follower:0", m.Join(str(number))) for number in range(50)
+                calls.call_on_shared_connection("follower:0", m.CreateLogRequest(str(number)))
+                for number in range(50)
             )
-            assert [one for one in await asyncio.gather(*asked) if not isinstance(one, m.Join)] == []
+            assert [
+                one for one in await asyncio.gather(*asked) if not isinstance(one, m.CreateLogRequest)
+            ] == []
             assert len(lines) == count
             lines[-1].is_broken = True
         calls.close()

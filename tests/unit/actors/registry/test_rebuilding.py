@@ -14,7 +14,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder, SurvivingFollowerLogs
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
@@ -29,16 +29,18 @@ def members_of(names: str) -> Members:
 def look(noted: str, logs: dict[str, str], gone: str) -> SurvivingFollowerLogs:
     """What is left if the catalogue notes these members, and only those in `logs` answer: by whom their logs go."""
 
-    async def ask(follower: str, message: m.InspectLog | m.CheckLogs | m.ReadChunks) -> object:
+    async def ask(
+        follower: str, message: m.LogStatusRequest | m.FindMissingLogsRequest | m.ReadChunksRequest
+    ) -> object:
         if follower not in logs:
             raise Unreachable(follower, "it is away")
-        if isinstance(message, m.CheckLogs):
+        if isinstance(message, m.FindMissingLogsRequest):
             held = message.expected_incarnations[0][1] == f"{follower}.1" and logs[follower]
-            return m.MissingLogs("", () if held else ("db",))
+            return m.FindMissingLogsReply("", () if held else ("db",))
         if not logs[follower]:
             return m.NoSuchLog("db", 0)
         position = Bookmark(1, len(logs[follower]), b"\0" * 4, b"\0" * 12)
-        return m.LogStatus("db", f"{follower}.1", 1, position, position, members_of(logs[follower]), 0.0)
+        return m.LogStatusReply("db", f"{follower}.1", 1, position, position, members_of(logs[follower]), 0.0)
 
     catalogue: Any = None
     rebuilding = DatabaseRebuilder(catalogue, Settings("system", "", b"", Regions()), "registry", None, ask)
@@ -71,24 +73,30 @@ def test_while_a_quorum_answers_nothing_is_lost() -> None:
 def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path) -> None:
     """No segment may have a time below that of the one before in it."""
     clock = iter((100, 101, 40, 41, 42))
-    writer = LogEntryWriter(1, initial_bookmark("db"), 0, lambda: next(clock) * 1_000_000)
+    writer = LogEntryWriter(1, empty_log_bookmark("db"), 0, lambda: next(clock) * 1_000_000)
     chunks = [
         made.encoded_bytes_or_wal_chunk
         for made in (writer.create_empty_entry() for _ in range(5))
         if isinstance(made.encoded_bytes_or_wal_chunk, bytes)
     ]
     positions = [
-        initial_bookmark("db"),
-        *(one.position for one in parse_chunks_metadata(initial_bookmark("db"), chunks)),
+        empty_log_bookmark("db"),
+        *(one.position for one in parse_chunks_metadata(empty_log_bookmark("db"), chunks)),
     ]
 
-    async def ask(_follower: str, message: m.InspectLog | m.CheckLogs | m.ReadChunks) -> object:
-        if isinstance(message, m.InspectLog):
-            return m.LogStatus("db", "a.1", 1, positions[-1], positions[0], members_of("abcde"), 0.0)
-        if isinstance(message, m.CheckLogs):
-            return m.MissingLogs("", ("db",))
-        return m.Chunks(
-            "db", message.after, chunks[positions.index(message.after) :], positions[-1], positions[-1]
+    async def ask(
+        _follower: str, message: m.LogStatusRequest | m.FindMissingLogsRequest | m.ReadChunksRequest
+    ) -> object:
+        if isinstance(message, m.LogStatusRequest):
+            return m.LogStatusReply("db", "a.1", 1, positions[-1], positions[0], members_of("abcde"), 0.0)
+        if isinstance(message, m.FindMissingLogsRequest):
+            return m.FindMissingLogsReply("", ("db",))
+        return m.ReadChunksReply(
+            "db",
+            message.after_position,
+            chunks[positions.index(message.after_position) :],
+            positions[-1],
+            positions[-1],
         )
 
     catalogue: Any = None

@@ -16,7 +16,7 @@ from raylite.policies.restarts import RestartCause
 )
 def test_replacement_reaches_the_log_and_the_history(node_answers, cause, caplog, monkeypatch):
     history, world = [], World()
-    monkeypatch.setattr(restarts, "restart_listeners", [history.append])
+    monkeypatch.setattr(restarts, "actor_restart_listeners", [history.append])
     world.cluster.silent_followers = set() if node_answers else {"follower:1"}
     world.miss(3)
     assert [(one.actor, one.cause) for one in history] == [("primary:shop", cause)]

@@ -9,7 +9,7 @@ import pytest
 
 from raylite.actors.core import messages as m
 from raylite.actors.registry.supervision.supervisor import has_primary_lease_expired
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
 
@@ -24,8 +24,8 @@ async def _asked(member: Member, states: Mapping[str, str]) -> object:
         await asyncio.sleep(3600)
     if state == LOST:
         raise Unreachable(member.follower, "it is gone")
-    position = initial_bookmark("db")
-    return m.LogStatus("db", "x", 1, position, position, MEMBERS, 1.5 if state == HELD else 0.0)
+    position = empty_log_bookmark("db")
+    return m.LogStatusReply("db", "x", 1, position, position, MEMBERS, 1.5 if state == HELD else 0.0)
 
 
 def _over(*states: str) -> bool:

@@ -15,11 +15,11 @@ from tests.unit.virtual_loop import now, run
 
 from raylite.actors.core import messages as m
 from raylite.actors.ports.cluster import ActorProcessState
-from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.supervision import liveness
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor, detect_registry_failure
 from raylite.policies import limits
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.quorum import Member, Members
@@ -53,8 +53,8 @@ class World:
         return PrimaryConfig(entry.database_id, entry.name, MEMBERS, entry.region, "somewhere")
 
     async def _inspect(self, database: str, member: Member) -> object:
-        position = initial_bookmark(database)
-        return m.LogStatus(
+        position = empty_log_bookmark(database)
+        return m.LogStatusReply(
             database, "x", 1, position, position, MEMBERS, 1.5 * self.lease_granted(now() - self._began)
         )
 
@@ -220,7 +220,7 @@ class Looking:
 
     def __init__(self, *virtual: str) -> None:
         self.cluster, self.now = FakeCluster(FIVE), 1.0
-        self.surveyor = NodeSurveyor(self.cluster, SITES, virtual, lambda: self.now)
+        self.surveyor = FollowerNodeMonitor(self.cluster, SITES, virtual, lambda: self.now)
         self.look()  # a new surveyor first asks for the followers that it does not know
 
     def look(self) -> list[tuple[object, ...]]:
@@ -307,10 +307,10 @@ def test_what_goes_wrong_is_said_and_tried_again() -> None:
     looking.cluster.alive.append(Node("5", "apac"))
     looking.cluster.broken = True
     looking.look()
-    assert "cannot be read" in looking.surveyor.problems[0]
+    assert "cannot be read" in looking.surveyor.problem_messages[0]
     looking.cluster.broken = False
     assert looking.look() == [("survey", False)]
-    assert looking.surveyor.problems == ()
+    assert looking.surveyor.problem_messages == ()
 
 
 def test_virtual_regions_have_one_node_and_need_no_look() -> None:

@@ -150,7 +150,7 @@ def test_a_revoked_token_ends_soon_and_others_stay_while_the_registry_is_away(so
     system = System(first, other)
 
     async def case() -> None:
-        following = asyncio.create_task(system.authorizer.refresh_forever())
+        following = asyncio.create_task(system.authorizer.refresh_tokens_periodically())
         assert await system.authorizer.check(first_text, Scope.WRITE, "shop")
         system.tokens.remove(first)
         async with asyncio.timeout(10):
@@ -175,7 +175,7 @@ def test_a_revoked_token_ends_soon_and_others_stay_while_the_registry_is_away(so
 def book(tmp_path: Path) -> Iterator[TokenStore]:
     database = CatalogueDatabase(tmp_path / "catalogue")
     asyncio.run(database.catalogue.migrate())
-    yield TokenStore(database.catalogue.run)
+    yield TokenStore(database.catalogue.run_statement)
     database.engine.close()
 
 
@@ -184,11 +184,11 @@ def test_tokens_are_stored_listed_and_revoked(book: TokenStore) -> None:
         first, second = made("b", Scope.ADMIN, SHOP, expires_us=7)[0], made("a")[0]
         for one in (first, second):
             await book.add(one)
-        assert await book.all() == [second, first]
+        assert await book.list_tokens() == [second, first]
         with pytest.raises(NotAllowed, match="second token named 'a'"):
             await book.add(made("a")[0])
         await book.revoke("a")
-        assert await book.all() == [first]
+        assert await book.list_tokens() == [first]
         with pytest.raises(NotAllowed, match="revoking the unknown token"):
             await book.revoke("a")
 

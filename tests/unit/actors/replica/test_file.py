@@ -18,7 +18,7 @@ from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Corrupt
 
 
@@ -36,10 +36,10 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 
 def test_an_empty_copy_can_be_read_at_once(copy: Copy) -> None:
     assert (
-        copy.file.published_position
+        copy.file.reader_visible_position
         == copy.file.last_appended_position
         == copy.file.max_visible_position
-        == initial_bookmark(DATABASE)
+        == empty_log_bookmark(DATABASE)
     )
     assert copy.file.is_consistent
     copy.check(whole=True)
@@ -47,20 +47,20 @@ def test_an_empty_copy_can_be_read_at_once(copy: Copy) -> None:
 
 def test_appended_entries_show_only_once_they_are_published(copy: Copy, primary: Primary) -> None:
     copy.append(*primary.entries)
-    assert copy.file.published_position == initial_bookmark(DATABASE)
+    assert copy.file.reader_visible_position == empty_log_bookmark(DATABASE)
     assert copy.file.last_appended_position == primary.tail
     copy.check(whole=True)
     for entry in primary.entries:
-        copy.file.publish(entry.position)
-        assert copy.file.published_position == copy.file.max_visible_position == entry.position
+        copy.file.make_visible_to_readers(entry.position)
+        assert copy.file.reader_visible_position == copy.file.max_visible_position == entry.position
         copy.check(whole=True)
 
 
 def test_several_entries_are_published_at_once(copy: Copy, primary: Primary) -> None:
     copy.append(*primary.entries)
-    copy.file.publish(primary.entries[3].position)
+    copy.file.make_visible_to_readers(primary.entries[3].position)
     copy.check(whole=True)
-    copy.file.publish(primary.tail)
+    copy.file.make_visible_to_readers(primary.tail)
     copy.check(whole=True)
 
 
@@ -69,9 +69,9 @@ def test_an_entry_that_arrives_in_chunks_shows_as_one(copy: Copy, primary: Prima
     large = primary.entries[2]
     assert len(large.chunks) > 2
     for chunk, encoded in zip(large.chunks, large.encoded, strict=True):
-        copy.file.append([chunk], [encoded])
+        copy.file.append_log_chunks([chunk], [encoded])
         copy.check()
-    copy.file.publish(large.position)
+    copy.file.make_visible_to_readers(large.position)
     copy.check(whole=True)
 
 
@@ -80,16 +80,16 @@ def test_a_position_inside_an_entry_cannot_be_published(copy: Copy, primary: Pri
     large = primary.entries[2]
     copy.append(large)
     with pytest.raises(Corrupt, match="not the end of a log entry"):
-        copy.file.publish(large.chunks[0].position)
+        copy.file.make_visible_to_readers(large.chunks[0].position)
     copy.check(whole=True)
 
 
 def test_entries_without_pages_move_the_position_alone(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries, primary.empty())
-    assert copy.file.published_position == primary.tail
+    assert copy.file.reader_visible_position == primary.tail
     copy.check()
     copy.append(primary.empty(), primary.run("DELETE FROM t WHERE k < 3"), primary.empty())
-    copy.file.publish(primary.tail)
+    copy.file.make_visible_to_readers(primary.tail)
     copy.check(whole=True)
     assert copy.file.checkpoint()
     copy.apply(primary.empty())
@@ -102,13 +102,13 @@ def test_entries_that_were_truncated_leave_nothing(copy: Copy, primary: Primary)
         position = copy.file.last_appended_position
         wrong = doomed(position, 10 + number)
         copy.append(wrong, doomed(wrong.position, 3))
-        copy.file.truncate(position)
+        copy.file.discard_log_chunks_after(position)
         copy.append(entry)
         copy.append(doomed(entry.position, 5))
         copy.check()
-        copy.file.publish(entry.position)
+        copy.file.make_visible_to_readers(entry.position)
         copy.check(whole=True)
-        copy.file.truncate(entry.position)
+        copy.file.discard_log_chunks_after(entry.position)
     assert copy.file.checkpoint()
     copy.check(whole=True)
 
@@ -116,12 +116,12 @@ def test_entries_that_were_truncated_leave_nothing(copy: Copy, primary: Primary)
 def test_a_truncation_may_keep_a_part_of_what_waits(copy: Copy, primary: Primary) -> None:
     copy.append(*primary.entries[:2])
     large = primary.entries[2]
-    copy.file.append(large.chunks[:2], large.encoded[:2])
+    copy.file.append_log_chunks(large.chunks[:2], large.encoded[:2])
     copy.append(doomed(large.chunks[1].position, 4, inside=True))
-    copy.file.truncate(large.chunks[1].position)
+    copy.file.discard_log_chunks_after(large.chunks[1].position)
     assert copy.file.last_appended_position == large.chunks[1].position
-    copy.file.append(large.chunks[2:], large.encoded[2:])
-    copy.file.publish(large.position)
+    copy.file.append_log_chunks(large.chunks[2:], large.encoded[2:])
+    copy.file.make_visible_to_readers(large.position)
     copy.check(whole=True)
 
 
@@ -131,9 +131,9 @@ def test_what_is_published_cannot_be_truncated_nor_what_is_unknown_be_published(
     copy.apply(*primary.entries[:3])
     copy.append(primary.entries[3])
     with pytest.raises(Corrupt):
-        copy.file.truncate(primary.entries[1].position)
+        copy.file.discard_log_chunks_after(primary.entries[1].position)
     with pytest.raises(Corrupt, match="not among the entries that the replica received"):
-        copy.file.publish(primary.entries[3].position)
+        copy.file.make_visible_to_readers(primary.entries[3].position)
     copy.check(whole=True)
 
 
@@ -146,7 +146,7 @@ def test_an_entry_that_does_not_follow_is_refused(copy: Copy, primary: Primary) 
 
 def test_pages_that_cannot_be_are_refused(copy: Copy, primary: Primary) -> None:
     page = [(3, bytes(PAGE_SIZE))]
-    beyond = cut_into_chunks(initial_bookmark(DATABASE), page, epoch=1, database_pages=2, per_chunk=1)
+    beyond = cut_into_chunks(empty_log_bookmark(DATABASE), page, epoch=1, database_pages=2, per_chunk=1)
     with pytest.raises(Corrupt, match="outside the range 1 to 2"):
         copy.append(beyond)
     with pytest.raises(Corrupt):
@@ -154,8 +154,8 @@ def test_pages_that_cannot_be_are_refused(copy: Copy, primary: Primary) -> None:
 
 
 def test_an_entry_that_ends_with_an_empty_chunk_is_refused(copy: Copy) -> None:
-    start = doomed(initial_bookmark(DATABASE), 4)
-    copy.file.append(start.chunks[:1], start.encoded[:1])
+    start = doomed(empty_log_bookmark(DATABASE), 4)
+    copy.file.append_log_chunks(start.chunks[:1], start.encoded[:1])
     after = cut_into_chunks(
         start.chunks[0].position,
         [],
@@ -210,18 +210,18 @@ def test_schema_changes_vacuum_and_truncation_come_through(copy: Copy, primary: 
 def test_uncommitted_entries_outlive_a_checkpoint(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     large = primary.entries[2]
-    copy.file.append(large.chunks[:2], large.encoded[:2])
+    copy.file.append_log_chunks(large.chunks[:2], large.encoded[:2])
     assert copy.file.checkpoint()
     copy.check(whole=True)
-    copy.file.append(large.chunks[2:], large.encoded[2:])
+    copy.file.append_log_chunks(large.chunks[2:], large.encoded[2:])
     copy.append(*primary.entries[3:], doomed(primary.tail, 20))
     assert copy.file.checkpoint(), "nothing is published since, so there is nothing to do"
-    copy.file.publish(large.position)
+    copy.file.make_visible_to_readers(large.position)
     copy.check(whole=True)
     assert copy.file.checkpoint()
     copy.check(whole=True)
-    copy.file.truncate(primary.tail)
-    copy.file.publish(primary.tail)
+    copy.file.discard_log_chunks_after(primary.tail)
+    copy.file.make_visible_to_readers(primary.tail)
     copy.check(whole=True)
 
 
@@ -233,7 +233,7 @@ def test_a_snapshot_is_kept_through_publications_and_checkpoints(copy: Copy, pri
     assert copy.process.ask("hold", far) == old
     copy.apply(*primary.entries[3:5])
     assert not copy.file.checkpoint(), "a snapshot needs the WAL"
-    assert copy.file.stored_file_metadata.applied_position == initial_bookmark(DATABASE)
+    assert copy.file.stored_file_metadata.applied_position == empty_log_bookmark(DATABASE)
     assert copy.file.stored_file_metadata.replay_target_position == primary.entries[4].position
     copy.apply(primary.entries[5])
     copy.check(whole=True)
@@ -256,7 +256,7 @@ def test_a_reader_at_the_end_of_the_wal_delays_its_restart_and_nothing_else(
     seen = state_of(near)
     assert not copy.file.checkpoint(), "the WAL cannot begin anew under the reader"
     assert copy.file.stored_file_metadata.applied_position == primary.entries[3].position
-    copy.file.publish(primary.entries[4].position)
+    copy.file.make_visible_to_readers(primary.entries[4].position)
     copy.apply(primary.entries[5])
     copy.check(whole=True)
     assert state_of(near) == seen
@@ -323,19 +323,19 @@ def test_a_reader_s_last_close_checkpoints_nothing_uncommitted(copy: Copy, prima
         other.execute("INSERT INTO t (x) VALUES ('not here')")
     other.close()
     copy.check(whole=True)
-    copy.file.publish(primary.tail)
+    copy.file.make_visible_to_readers(primary.tail)
     copy.check(whole=True)
 
 
 def test_a_closed_copy_takes_nothing(copy: Copy, primary: Primary, tmp_path: Path) -> None:
     directory = DatabaseDirectory.create_and_lock(tmp_path / "other", 0)
     file = ReplicaFile.open(directory, DATABASE)
-    file.append(primary.entries[0].chunks, primary.entries[0].encoded)
+    file.append_log_chunks(primary.entries[0].chunks, primary.entries[0].encoded)
     file.close()
     with pytest.raises(Corrupt, match="closed"):
-        file.publish(primary.entries[0].position)
+        file.make_visible_to_readers(primary.entries[0].position)
     with pytest.raises(Corrupt, match="closed"):
-        file.truncate(initial_bookmark(DATABASE))
+        file.discard_log_chunks_after(empty_log_bookmark(DATABASE))
     with pytest.raises(Corrupt, match="closed"):
         file.checkpoint()
     directory.unlock()

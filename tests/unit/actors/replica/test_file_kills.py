@@ -17,7 +17,7 @@ from tests.unit.replica_process import KILLED, Numbered, Scenario, Step, state_o
 from tests.unit.replica_process import Counter as Fatal
 from tests.unit.replica_world import DATABASE, Copy, Entry, Primary, Process
 
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 
 EVERY = int(os.environ.get("RAYLITE_KILL_EVERY", "1"))
 """Kill at each store of this many; 1: at each."""
@@ -129,7 +129,7 @@ class Fallen:
     @property
     def committed(self) -> list[Bookmark]:
         """The newest entry that was published, and the one that was being published, if any."""
-        positions = [initial_bookmark(DATABASE), self.primary.entries[1].position]
+        positions = [empty_log_bookmark(DATABASE), self.primary.entries[1].position]
         published = [
             Bookmark.parse(line.split()[1]) for line in self.progress if line.startswith("published")
         ]
@@ -165,11 +165,13 @@ class Fallen:
         """A new generation shows nothing but what its record vouches for, then all that is confirmed."""
         copy = Copy(self.path, self.primary, self.reader)
         file = copy.file
-        assert file.published_position.sequence <= self.committed[0].sequence
-        entries = [e for e in self.primary.entries if e.position.sequence > file.published_position.sequence]
+        assert file.reader_visible_position.sequence <= self.committed[0].sequence
+        entries = [
+            e for e in self.primary.entries if e.position.sequence > file.reader_visible_position.sequence
+        ]
         for entry in entries:
             if file.is_consistent:
-                assert state_of(copy.near()) == self.primary.state(file.published_position)
+                assert state_of(copy.near()) == self.primary.state(file.reader_visible_position)
             copy.apply(entry)
         copy.check(whole=True)
         assert file.checkpoint()
@@ -257,14 +259,14 @@ def test_a_reader_sees_a_committed_state_before_any_store_and_waits_where_the_he
     for step in before(primary)[:-1] + after(primary, other):
         match step:
             case Step(op="append"):
-                copy.file.append(step.chunks, step.encoded)
+                copy.file.append_log_chunks(step.chunks, step.encoded)
             case Step(op="publish", position=Bookmark() as position):
                 watched.allowed.append(primary.state(position))
-                copy.file.publish(position)
+                copy.file.make_visible_to_readers(position)
                 watched.allowed = [primary.state(position)]
                 published += 1
             case Step(op="cut", position=Bookmark() as position):
-                copy.file.truncate(position)
+                copy.file.discard_log_chunks_after(position)
             case _:
                 assert copy.file.checkpoint()
         copy.check(whole=True)

@@ -110,7 +110,7 @@ class Run:
     def publish(self, before_the_last: int) -> None:
         count = self.taken - before_the_last
         if count > self.shown:
-            self.copy.file.publish(self.primary.entries[count - 1].position)
+            self.copy.file.make_visible_to_readers(self.primary.entries[count - 1].position)
             self.shown = count
 
     def doomed(self, pages: int) -> None:
@@ -127,9 +127,9 @@ class Run:
         kept = (
             self.primary.entries[self.taken - 1].position
             if self.taken > self.shown
-            else file.published_position
+            else file.reader_visible_position
         )
-        file.truncate(kept)
+        file.discard_log_chunks_after(kept)
 
     def checkpoint(self, _: int) -> None:
         done = self.copy.file.checkpoint()
@@ -242,11 +242,11 @@ def test_cuts_and_entries_of_all_sizes_meet_the_boundary_of_a_hash_block(
         for pages in (1, 2, 30):
             position = copy.file.last_appended_position
             copy.append(doomed(position, list(range(1, pages + 1))))
-            copy.file.truncate(position)
+            copy.file.discard_log_chunks_after(position)
         copy.apply(primary.run("INSERT INTO t (x) VALUES (randomblob(20))"))
         copy.append(doomed(copy.file.last_appended_position, [1, 2, 3]))
         copy.check()
-        copy.file.truncate(copy.file.published_position)
+        copy.file.discard_log_chunks_after(copy.file.reader_visible_position)
         frames += frames_of(primary.entries[-1])
     copy.check(whole=True)
     assert same_index(copy)
@@ -260,14 +260,14 @@ def same_index(copy: Copy) -> bool:
     shutil.copyfile(copy.file.database_path.with_name("database-wal"), f"{side}-wal")
     copy_elsewhere(copy.file.database_path, side)
     recovered = connect(str(side), apsw.SQLITE_OPEN_READWRITE)
-    assert state_of(recovered) == copy.primary.state(copy.file.published_position)
+    assert state_of(recovered) == copy.primary.state(copy.file.reader_visible_position)
     theirs = side.with_name("side-shm").read_bytes()
     mine = read_elsewhere(copy.file.database_path.with_name("database-shm"))
     recovered.close()
     header, found = WalIndexHeader.decode(theirs[:48]), WalIndexHeader.decode(mine[:48])
     assert mine[:48] == mine[48:96]
-    assert (found.committed_frame_count, found.database_page_count, found.checksum, found.salts) == (
-        header.committed_frame_count, header.database_page_count, header.checksum, header.salts,
+    assert (found.committed_frame_count, found.database_page_count, found.last_frame_checksum, found.salts) == (
+        header.committed_frame_count, header.database_page_count, header.last_frame_checksum, header.salts,
     )  # fmt: skip
     blocks = 1 + (header.committed_frame_count - 1 - FIRST_BLOCK_FRAMES) // FRAMES_PER_BLOCK + 1
     return theirs[HEADER_BYTES : blocks * BLOCK_BYTES] == mine[HEADER_BYTES : blocks * BLOCK_BYTES]
@@ -303,12 +303,12 @@ def test_a_transaction_of_many_blocks_arrives_chunk_by_chunk_through_a_checkpoin
     large = primary.entries[-1]
     assert frames_of(large) > FIRST_BLOCK_FRAMES + FRAMES_PER_BLOCK
     for number, (chunk, encoded) in enumerate(zip(large.chunks, large.encoded, strict=True)):
-        copy.file.append([chunk], [encoded])
+        copy.file.append_log_chunks([chunk], [encoded])
         if number in (3, 30):
             assert copy.file.checkpoint()
             copy.check()
     copy.check()
-    copy.file.publish(large.position)
+    copy.file.make_visible_to_readers(large.position)
     copy.check(whole=True)
     assert same_index(copy)
 
@@ -330,11 +330,11 @@ def test_readers_that_never_pause_see_one_transaction_after_another(tmp_path: Pa
         copy.append(entry)
         waiting.append(entry)
         if number % 5 in (0, 3):
-            copy.file.publish(waiting[len(waiting) // 2].position)
+            copy.file.make_visible_to_readers(waiting[len(waiting) // 2].position)
             del waiting[: len(waiting) // 2 + 1]
         if number % 60 == 59:
             copy.file.checkpoint()
-    copy.file.publish(primary.tail)
+    copy.file.make_visible_to_readers(primary.tail)
     assert int(process.receive()) > 20
     copy.file.checkpoint()
     assert process.ask("check", copy.far()) == "ok"

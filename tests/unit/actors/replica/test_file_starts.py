@@ -21,7 +21,7 @@ from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMeta
 from raylite.actors.storage.files import RealWalFileOperations
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Corrupt, StorageFull
 
 
@@ -72,7 +72,7 @@ def test_a_full_disk_leaves_the_copy_as_it_was(full: tuple[Copy, Full], primary:
         disk.room = room
         with pytest.raises(StorageFull):
             copy.append(primary.entries[2])
-        copy.file.truncate(primary.entries[1].position)
+        copy.file.discard_log_chunks_after(primary.entries[1].position)
         copy.check(whole=True)
         disk.room = None
     copy.apply(*primary.entries[2:])
@@ -123,11 +123,11 @@ def test_a_disk_that_fills_in_a_checkpoint_ends_the_copy_and_not_its_readers(
     disk.room = None
     copy.check(whole=True)
     with pytest.raises(Corrupt, match="lost"):
-        copy.file.publish(primary.entries[2].position)
+        copy.file.make_visible_to_readers(primary.entries[2].position)
     copy.check(whole=True)
     copy.close()
     copy.open()
-    assert copy.file.published_position == primary.entries[1].position
+    assert copy.file.reader_visible_position == primary.entries[1].position
     copy.apply(*primary.entries[2:])
     copy.check(whole=True)
 
@@ -171,13 +171,13 @@ def test_a_copy_whose_write_lock_another_took_in_a_checkpoint_takes_nothing_more
     directory = Robbed.create_and_lock(tmp_path / "robbed", 0)
     file = ReplicaFile.open(directory, DATABASE)
     first = primary.entries[0]
-    file.append(first.chunks, first.encoded)
-    file.publish(first.position)
+    file.append_log_chunks(first.chunks, first.encoded)
+    file.make_visible_to_readers(first.position)
     directory.thief = connect(str(file.database_path), apsw.SQLITE_OPEN_READWRITE)
     with pytest.raises(Corrupt):
         file.checkpoint()
     with pytest.raises(Corrupt, match="write lock"):
-        file.truncate(first.position)
+        file.discard_log_chunks_after(first.position)
     directory.thief.close()
     file.close()
     directory.unlock()
@@ -193,7 +193,7 @@ def test_the_next_process_begins_at_the_last_checkpoint(copy: Copy, primary: Pri
     copy.append(primary.entries[4], doomed(primary.entries[4].position, 7))
     copy.close()
     copy.open()
-    assert copy.file.published_position == primary.entries[2].position
+    assert copy.file.reader_visible_position == primary.entries[2].position
     copy.check(whole=True)
     copy.apply(*primary.entries[3:])
     copy.check(whole=True)
@@ -217,12 +217,12 @@ def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_visible(copy: Co
     Engine.open_replica_reader(str(copy.file.database_path)).close()
     assert copy.file.min_consistent_position == primary.entries[4].position
     copy.append(*primary.entries[2:4])
-    copy.file.publish(primary.entries[3].position)
+    copy.file.make_visible_to_readers(primary.entries[3].position)
     assert not copy.file.is_consistent
-    assert copy.file.published_position == primary.entries[1].position
+    assert copy.file.reader_visible_position == primary.entries[1].position
     assert not copy.file.checkpoint()
     copy.append(primary.entries[4], primary.entries[5])
-    copy.file.publish(primary.entries[5].position)
+    copy.file.make_visible_to_readers(primary.entries[5].position)
     assert copy.file.is_consistent
     copy.check(whole=True)
     assert copy.file.checkpoint()
@@ -239,20 +239,20 @@ def test_a_goal_that_is_not_in_the_log_makes_the_copy_unusable(copy: Copy, prima
     copy.open()
     with pytest.raises(Corrupt, match="not in the log"):
         copy.apply(*primary.entries)
-    copy.file.invalidate()
+    copy.file.mark_unusable()
     copy.close()
     copy.open()
-    assert copy.file.published_position == initial_bookmark(DATABASE)
+    assert copy.file.reader_visible_position == empty_log_bookmark(DATABASE)
     copy.check(whole=True)
 
 
 def test_what_a_checkpoint_hid_cannot_be_truncated(copy: Copy, primary: Primary) -> None:
     half_copied(copy, primary)
     copy.append(*primary.entries[2:4])
-    copy.file.publish(primary.entries[2].position)
-    copy.file.truncate(primary.entries[2].position)
+    copy.file.make_visible_to_readers(primary.entries[2].position)
+    copy.file.discard_log_chunks_after(primary.entries[2].position)
     with pytest.raises(Corrupt, match="later entries are committed"):
-        copy.file.truncate(primary.entries[1].position)
+        copy.file.discard_log_chunks_after(primary.entries[1].position)
     copy.close()
 
 
@@ -260,10 +260,10 @@ def test_what_is_taken_back_of_a_copy_that_is_not_whole_comes_again(copy: Copy, 
     """So it is without room: what was confirmed then counted as shown, and ended the process."""
     half_copied(copy, primary)
     copy.append(*primary.entries[2:4])
-    copy.file.publish(primary.entries[3].position)
+    copy.file.make_visible_to_readers(primary.entries[3].position)
     assert copy.file.discard_unpublished_entries() == primary.entries[1].position
     copy.append(*primary.entries[2:6])
-    copy.file.publish(primary.entries[5].position)
+    copy.file.make_visible_to_readers(primary.entries[5].position)
     assert copy.file.is_consistent
     copy.check(whole=True)
 

@@ -22,11 +22,11 @@ from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.scheduler.request import ScheduledRequest
-from raylite.actors.scheduler.resources import SqlResources
-from raylite.actors.scheduler.workers import DatabaseWorkers
+from raylite.actors.scheduler.resources import SqlExecutionResources
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.sqlite.result_limits import ResultLimits
+from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.storage.directory import REPLICA_POSITION_FILE_NAME, DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies import limits
@@ -56,7 +56,7 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
 def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
     with closing(Copy(tmp_path / "replica", primary, process)) as made:
         made.apply(*primary.entries[:3])
-        made.file.write_heartbeat()
+        made.file.write_heartbeat_for_local_readers()
         yield made
 
 
@@ -79,7 +79,7 @@ def test_it_shows_what_is_published_and_no_more(
     assert count(reader) == (2, primary.entries[2].position)
     copy.append(primary.entries[3])
     assert count(reader) == (2, primary.entries[2].position)
-    copy.file.publish(primary.entries[3].position)
+    copy.file.make_visible_to_readers(primary.entries[3].position)
     assert count(reader) == (3, primary.entries[3].position)
 
 
@@ -164,15 +164,15 @@ def test_a_copy_that_began_empty_is_read_once_it_has_what_was_committed_then(
     with closing(
         ReplicaFile(DatabaseFileGeneration.take_over_previous_file(directory, DATABASE), catches_up=True)
     ) as file:
-        file.write_heartbeat()
+        file.write_heartbeat_for_local_readers()
         found = InProcessReplica.find_live_replica(tmp_path / "new")
         assert found
         with closing(found):
             file.set_catch_up_target(primary.entries[2].position)
             for number, entry in enumerate(primary.entries[:5]):
                 assert (file.can_serve_reads, count(found) is not None) == (number > 2, number > 2)
-                file.append(entry.chunks, entry.encoded)
-                file.publish(entry.position)
+                file.append_log_chunks(entry.chunks, entry.encoded)
+                file.make_visible_to_readers(entry.position)
     directory.unlock()
 
 
@@ -273,9 +273,9 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
 
     async def read() -> Any:
         source: Any = object.__new__(ReplicaDatabase)
-        source._file = copy.file
-        resources = SqlResources.for_dedicated_actor("test", Config(), pytest.fail)
-        workers, reads = DatabaseWorkers("test", pytest.fail, resources), PendingReads(pytest.fail)
+        source._replica_file = copy.file
+        resources = SqlExecutionResources.for_single_database_actor("test", Config(), pytest.fail)
+        workers, reads = DatabaseWorkerThreads("test", pytest.fail, resources), PendingReads(pytest.fail)
         pool = ReadPool(
             "test",
             str(copy.file.database_path),
@@ -286,12 +286,16 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
             on_primary=False,
             extensions=(),
         )
-        await reads.run(pool, ScheduledRequest(query, machine.boottime(), 10.0))
+        await reads.run_read_in_pool(pool, ScheduledRequest(query, machine.boottime(), 10.0))
         monkeypatch.setattr(FastStatementCache, "is_fast", lambda *_: True)
         monkeypatch.setattr(Engine, "execute", late)
         monkeypatch.setattr(limits, "SLOW_QUERY_THRESHOLD_SECONDS", 60.0)
         request = ScheduledRequest(query, machine.boottime(), 10.0)
-        found = pool.try_read_on_event_loop(query, 10.0) if inline else await reads.run(pool, request)
+        found = (
+            pool.try_read_on_event_loop(query, 10.0)
+            if inline
+            else await reads.run_read_in_pool(pool, request)
+        )
         await pool.close()
         await workers.stop()
         await resources.stop()
@@ -307,8 +311,8 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
     """Without its WAL the database is as it was at the last checkpoint, and was told to be the newest state."""
     assert copy.file.checkpoint()
     copy.apply(*primary.entries[3:])
-    copy.file.write_heartbeat()
-    copy.file.invalidate()
+    copy.file.write_heartbeat_for_local_readers()
+    copy.file.mark_unusable()
     copy.close()
     found: list[object] = []
     remove = shutil.rmtree
@@ -330,7 +334,7 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
 def test_a_reader_that_never_ends_costs_the_next_process_its_copy_and_nothing_else(
     tmp_path: Path, copy: Copy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "LEASE_SECONDS", 0.05)
+    monkeypatch.setattr(limits, "MIN_LEADER_LEASE_SECONDS", 0.05)
     with copy.file.database_path.with_name(REPLICA_POSITION_FILE_NAME).open("rb") as marks:
         machine.current_machine.lock_file_shared(marks.fileno())
         copy.close()
@@ -347,7 +351,7 @@ def test_another_process_never_goes_back_while_entries_and_restarts_go_on(
     while not process.answers_within(0):  # it gives up after a minute
         primary.run("INSERT INTO t VALUES (?)", primary.tail.sequence + 1)
         copy.apply(*primary.entries[copy.file.last_appended_position.sequence :])
-        copy.file.write_heartbeat()
+        copy.file.write_heartbeat_for_local_readers()
         if primary.tail.sequence % 100 == 0:
             copy.close()
             copy.open()
@@ -362,7 +366,7 @@ def test_an_entry_that_is_taken_back_was_never_there(
     wrong = doomed(primary.entries[2].position, 6)
     copy.append(wrong)
     assert count(reader) == (2, primary.entries[2].position)
-    copy.file.truncate(primary.entries[2].position)
+    copy.file.discard_log_chunks_after(primary.entries[2].position)
     copy.apply(primary.entries[3])
     assert count(reader) == (3, primary.entries[3].position)
 
@@ -377,7 +381,7 @@ def test_a_read_that_a_signal_interrupts_keeps_no_later_one_in_its_state(
 
     assert reader.read(rows, None, 10.0)
     with monkeypatch.context() as patch:
-        patch.setattr(ResultLimits, "add_row", interrupted)
+        patch.setattr(ResultSizeLimiter, "count_row_against_limits", interrupted)
         with pytest.raises(KeyboardInterrupt):
             reader.read(rows, None, 10.0)
     copy.apply(primary.entries[3])

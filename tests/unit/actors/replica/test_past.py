@@ -10,7 +10,7 @@ import pytest
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.replica import ReplicaTimeTravelReader
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Mode, Query, Statement
 from raylite.policies.regions import Regions
@@ -34,7 +34,7 @@ def test_a_state_that_takes_long_is_built_once_however_often_it_is_asked_for(
         past = ReplicaTimeTravelReader(
             Settings("system", str(tmp_path), b"key", Regions()), "a", tmp_path / "past"
         )
-        query = Query("a", Mode.RUN, (Statement("SELECT 1"),), "", 1.0, at=str(initial_bookmark("a")))
+        query = Query("a", Mode.RUN, (Statement("SELECT 1"),), "", 1.0, at=str(empty_log_bookmark("a")))
         for _ in range(5):
             assert await past.read(query, boottime() + 0.01) is None
         assert len(built) == 1

@@ -7,10 +7,10 @@ import pytest
 
 from raylite.actors.core.replica import PublishToReaders
 from raylite.actors.replica import database
-from raylite.actors.replica.read_counter import ReadCounter
+from raylite.actors.replica.read_counter import ReadQueryCounter
 from raylite.actors.service.responses import QueryResponder
 from raylite.policies import limits
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Rows, Statement, StatementMeta
 from raylite.policies.read_counts import MAX_STATEMENTS_PER_REPORT
@@ -23,7 +23,7 @@ def result(ms=0.01):
 
 
 def test_reported_reads_reach_totals_histogram_and_insights():
-    counter, responder = ReadCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
+    counter, responder = ReadQueryCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
     counter.count_query([Statement("SELECT 1")], [result(0.125)])
     counter.count_query([Statement("SELECT 2"), Statement("SELECT n FROM t")], [result(0.25), result(0.5)])
     responder.record_client_side_reads(counter.take_unreported_read_counts())
@@ -42,7 +42,7 @@ def test_reported_reads_reach_totals_histogram_and_insights():
 
 
 def test_counter_is_bounded_and_keeps_the_totals():
-    counter, responder = ReadCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
+    counter, responder = ReadQueryCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
     for number in range(2 * MAX_STATEMENTS_PER_REPORT):
         counter.count_query([Statement(f"SELECT c{number}")], [result()])
     counts = counter.take_unreported_read_counts()
@@ -63,7 +63,7 @@ class File(SimpleNamespace):
 
 def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
     monkeypatch.setattr(read_reports, "MIN_REPORT_INTERVAL_SECONDS", 0)
-    file, reports = File(unreported_read_counter=ReadCounter()), []
+    file, reports = File(unreported_read_counter=ReadQueryCounter()), []
 
     async def call(actor, method, database_id, counts, seconds):
         reports.append(counts.queries)
@@ -91,9 +91,9 @@ def test_idle_replica_reports_no_lag(monkeypatch):
     now = [100.0]
     monkeypatch.setattr(database, "boottime", lambda: now[0])
     monkeypatch.setattr(database, "wall_us", lambda: 7_000_000)
-    shown = database.VisibleLogPositionTracker(initial_bookmark("id"))
+    shown = database.VisibleLogPositionTracker(empty_log_bookmark("id"))
     assert shown.recent_lag_ms is None
-    shown.advance(PublishToReaders(initial_bookmark("id"), 1_000_000))
+    shown.advance(PublishToReaders(empty_log_bookmark("id"), 1_000_000))
     assert shown.recent_lag_ms == 6000
     now[0] += limits.METRICS_SECONDS + 1
     assert (shown.recent_lag_ms, shown.lag_ms) == (0, 6000)

@@ -58,7 +58,7 @@ class Indexed:
         self.frames: list[int] = []
 
     def add(self, pages: list[int]) -> None:
-        self.index.reserve_frames(len(self.frames) + len(pages))
+        self.index.reserve_space_for_frames(len(self.frames) + len(pages))
         for page in pages:
             self.frames.append(page)
             self.index.add_frame(len(self.frames), page)

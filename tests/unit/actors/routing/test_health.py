@@ -9,7 +9,7 @@ from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
 
 from raylite.actors.routing.health import HealthMonitor
 from raylite.policies import limits
-from raylite.policies.freshness import CommitHistory
+from raylite.policies.freshness import CommitTimeSamples
 
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 
@@ -100,9 +100,9 @@ def test_idle_guests_cost_one_call_per_host_and_round(monkeypatch: pytest.Monkey
         await asyncio.sleep(10)
         world.calls.clear()
         evaluated: list[object] = []
-        monkeypatch.setattr(CommitHistory, "lag_ms", lambda *arguments: evaluated.append(arguments))
+        monkeypatch.setattr(CommitTimeSamples, "lag_ms", lambda *arguments: evaluated.append(arguments))
         await asyncio.sleep(5 * limits.HEALTH_POLL_SECONDS)
-        assert world.calls["changed_bookmarks"] <= 10
+        assert world.calls["poll_changed_log_positions"] <= 10
         assert (world.calls["status"], evaluated) == (0, [])
 
     in_world(case)
@@ -111,7 +111,7 @@ def test_idle_guests_cost_one_call_per_host_and_round(monkeypatch: pytest.Monkey
 def test_forgotten_database_leaves_no_health_behind() -> None:
     async def case(world: World) -> None:
         await world.add(entry := database("shop", "", OTHER_HOST))
-        watch = HealthMonitor(world.peers, lambda _: None, lambda: None)
+        watch = HealthMonitor(world.actor_client, lambda _: None, lambda: None)
         watch.watch_actors_in_route(entry.route)
         task = asyncio.create_task(watch.run())
         await asyncio.sleep(3)

@@ -14,11 +14,11 @@ import pytest
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.read_pool import ReadPool, WriterChangeCounters
 from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
-from raylite.actors.scheduler.resources import SqlResources
-from raylite.actors.scheduler.workers import DatabaseWorkers
+from raylite.actors.scheduler.resources import SqlExecutionResources
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Error, LimitExceeded, Overloaded, Unreachable
 from raylite.policies.query import Mode, Query, Statement
@@ -49,7 +49,7 @@ class Read(ScheduledRequest):
 class Host:
     """The source and the sink of a pool."""
 
-    def __init__(self, path: Path, workers: DatabaseWorkers) -> None:
+    def __init__(self, path: Path, workers: DatabaseWorkerThreads) -> None:
         self.committing = self.wal_is_large = False
         self.pool = ReadPool(
             "shop", str(path), DEFAULT_CONFIG, workers, self, self, on_primary=True, extensions=()
@@ -64,7 +64,7 @@ class Host:
         return [self.submit(ENDLESS) for _ in range(limits.MAX_CONCURRENT_SLOW_READS)]
 
     def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
-        return initial_bookmark("0123456789abcdef")
+        return empty_log_bookmark("0123456789abcdef")
 
     def writer_change_counters(self) -> WriterChangeCounters:
         return 1, 2, 3
@@ -79,8 +79,8 @@ class Host:
         self, request: ScheduledRequest, execution: ExecutionResult, position: Bookmark
     ) -> None:
         assert isinstance(request, Read)
-        request.apply_event(RequestEvent.FINISH)
-        request.apply_event(RequestEvent.RESPOND)
+        request.apply_event(RequestEvent.FINISH_EXECUTION)
+        request.apply_event(RequestEvent.SEND_RESPONSE)
         request.outcome.set_result(execution)
 
     def fail_request(self, request: ScheduledRequest, error: Error) -> None:
@@ -104,8 +104,10 @@ def run(path: Path, case: Callable[[Host], Coroutine[object, object, None]]) -> 
     crashes: list[BaseException] = []
 
     async def main() -> None:
-        workers = DatabaseWorkers(
-            "shop", crashes.append, SqlResources.for_dedicated_actor("shop", DEFAULT_CONFIG, crashes.append)
+        workers = DatabaseWorkerThreads(
+            "shop",
+            crashes.append,
+            SqlExecutionResources.for_single_database_actor("shop", DEFAULT_CONFIG, crashes.append),
         )
         host = Host(path, workers)
         try:
@@ -137,7 +139,7 @@ def test_fast_reads_pass_while_the_long_read_connections_are_busy(
         for read in [host.submit(FAST) for _ in range(10)]:
             assert (await read.execution()).results[0].rows == [(7,)]
         assert all(one.state is RequestState.RUNNING for one in endless)
-        assert host.pool.pins_wal
+        assert host.pool.may_block_wal_restart
 
     run(path, case)
 
@@ -147,7 +149,7 @@ def test_slow_read_leaves_the_short_read_connection_and_restarts_once(path: Path
         host.wal_is_large = True
         slow = host.submit(ENDLESS, 1.5)
         await until(lambda: slow.transitions[RequestEvent.REQUEUE])
-        assert not host.pool.pins_wal
+        assert not host.pool.may_block_wal_restart
         host.wal_is_large = False
         assert isinstance((await slow.execution()).error, LimitExceeded)
         assert (slow.transitions[RequestEvent.START], slow.transitions[RequestEvent.REQUEUE]) == (2, 1)

@@ -21,8 +21,8 @@ def request(seconds: float = 100.0) -> ScheduledRequest:
         ("FAIL", RequestState.REJECTED),
         ("START REQUEUE FAIL", RequestState.REJECTED),
         ("START FAIL", RequestState.FAILED),
-        ("START FINISH FAIL", RequestState.FAILED),
-        ("START FINISH RESPOND", RequestState.DONE),
+        ("START FINISH_EXECUTION FAIL", RequestState.FAILED),
+        ("START FINISH_EXECUTION SEND_RESPONSE", RequestState.DONE),
     ],
 )
 def test_final_state_allows_no_transition(transitions: str, state: RequestState) -> None:
@@ -39,7 +39,7 @@ def test_final_state_allows_no_transition(transitions: str, state: RequestState)
 @pytest.mark.parametrize("seconds", [0.01, 1.0, 3600.0])
 def test_request_expires_before_its_deadline(seconds: float) -> None:
     one = request(seconds)
-    assert one.arrived_at < one.queue_deadline < one.deadline
+    assert one.arrived_at < one.queue_wait_deadline < one.deadline
 
 
 def test_queue_keeps_its_order() -> None:
@@ -69,7 +69,7 @@ def test_only_queued_requests_expire_wherever_they_are_in_the_queue() -> None:
         queue.remove(removed)
         async with asyncio.timeout(30):
             assert {await expired.get(), await expired.get()} == {early, late}
-        assert boottime() >= late.queue_deadline
+        assert boottime() >= late.queue_wait_deadline
         assert [*queue] == [patient]
 
     asyncio.run(main())

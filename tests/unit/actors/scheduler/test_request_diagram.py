@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from raylite.actors.scheduler.request import REQUEST_TRANSITIONS
+from raylite.actors.scheduler.request import REQUEST_STATE_TRANSITIONS
 from raylite.policies import limits
 
 PAGE = (Path(__file__).parents[4] / "docs/internals/architecture.md").read_text()
@@ -11,7 +11,9 @@ PAGE = (Path(__file__).parents[4] / "docs/internals/architecture.md").read_text(
 
 def test_diagram_has_exactly_the_transitions_of_the_code():
     drawn = set(re.findall(r"^    (\w+) --> (\w+): (\w+)$", PAGE, re.MULTILINE))
-    assert drawn == {(old.name, new.name, event.name) for (old, event), new in REQUEST_TRANSITIONS.items()}
+    assert drawn == {
+        (old.name, new.name, event.name) for (old, event), new in REQUEST_STATE_TRANSITIONS.items()
+    }
 
 
 def test_listed_thresholds_have_the_values_of_the_code():

@@ -13,9 +13,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.platform.cancellation import cancel
+from raylite.actors.platform.cancellation import cancel_query_by_number
 from raylite.actors.scheduler import subprocess_reader
-from raylite.actors.scheduler.subprocess_protocol import DatabaseFile
+from raylite.actors.scheduler.subprocess_protocol import DatabaseFileToOpen
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -34,7 +34,7 @@ class Reader(SubprocessReader):
 
     def __init__(self, path, config, *, on_primary):
         super().__init__(config, keeps_file_open=True)
-        self.file = DatabaseFile(os.fsencode(path), on_primary)
+        self.file = DatabaseFileToOpen(os.fsencode(path), on_primary)
 
     def read(self, query, seconds):
         return self.execute(query, seconds, COUNTERS, self.file)
@@ -145,9 +145,9 @@ def test_child_sees_new_commits(reader: Reader, writer: Engine) -> None:
 
 def test_close_file_ends_only_a_child_that_has_the_file_open(reader: Reader) -> None:
     pid = serving_pid(reader)
-    reader.close_file(DatabaseFile(b"another", True))
+    reader.kill_child_if_file_open(DatabaseFileToOpen(b"another", True))
     assert serving_pid(reader) == pid
-    reader.close_file(reader.file)
+    reader.kill_child_if_file_open(reader.file)
     assert is_reaped(pid)
     serving_pid(reader)
 
@@ -174,7 +174,7 @@ def test_stuck_query_is_killed_and_releases_its_snapshot(reader: Reader, writer:
 
 def test_cancel_ends_a_stuck_query(reader: Reader) -> None:
     pid, number = serving_pid(reader), time.time_ns()
-    assert isinstance(run_stuck(reader, lambda: cancel(number), number), Cancelled)
+    assert isinstance(run_stuck(reader, lambda: cancel_query_by_number(number), number), Cancelled)
     assert is_reaped(pid)
     pid = serving_pid(reader)
     assert isinstance(run(reader, "SELECT 1", number=number).error, Cancelled)
@@ -268,11 +268,11 @@ def test_child_has_no_ray_and_no_inherited_descriptors(reader: Reader, tmp_path:
 PARENT = """
 import sys
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
-from raylite.actors.scheduler.subprocess_protocol import DatabaseFile
+from raylite.actors.scheduler.subprocess_protocol import DatabaseFileToOpen
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Mode, Query, Statement
 
-reader, file = SubprocessReader(DEFAULT_CONFIG, keeps_file_open=True), DatabaseFile(sys.argv[1].encode(), True)
+reader, file = SubprocessReader(DEFAULT_CONFIG, keeps_file_open=True), DatabaseFileToOpen(sys.argv[1].encode(), True)
 for sql, seconds in ("SELECT 1", 30.0), (sys.argv[2], float(sys.argv[3])):
     reader.execute(Query("test", Mode.RUN, (Statement(sql),), "", seconds), seconds, (0, 0, 0), file)
     print(reader.pid, flush=True)

@@ -11,8 +11,8 @@ from functools import partial
 import pytest
 
 from raylite.actors.scheduler.job import ThreadJob
-from raylite.actors.scheduler.resources import SqlResources
-from raylite.actors.scheduler.workers import DatabaseWorkers, SerialJobQueue
+from raylite.actors.scheduler.resources import SqlExecutionResources
+from raylite.actors.scheduler.workers import DatabaseWorkerThreads, SerialJobQueue
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Unreachable
@@ -21,9 +21,11 @@ WAIT_SECONDS = 30.0
 
 
 @contextlib.asynccontextmanager
-async def started(crash: Callable[[BaseException], None]) -> AsyncGenerator[DatabaseWorkers]:
-    workers = DatabaseWorkers(
-        "test workers", crash, SqlResources.for_dedicated_actor("test workers", DEFAULT_CONFIG, crash)
+async def started(crash: Callable[[BaseException], None]) -> AsyncGenerator[DatabaseWorkerThreads]:
+    workers = DatabaseWorkerThreads(
+        "test workers",
+        crash,
+        SqlExecutionResources.for_single_database_actor("test workers", DEFAULT_CONFIG, crash),
     )
     try:
         async with asyncio.timeout(WAIT_SECONDS):
@@ -33,7 +35,7 @@ async def started(crash: Callable[[BaseException], None]) -> AsyncGenerator[Data
         await workers.resources.stop()
 
 
-def run(case: Callable[[DatabaseWorkers], Coroutine[object, object, None]]) -> list[BaseException]:
+def run(case: Callable[[DatabaseWorkerThreads], Coroutine[object, object, None]]) -> list[BaseException]:
     """Run a case and return the exceptions that would have crashed the actor."""
     crashes: list[BaseException] = []
 
@@ -46,7 +48,7 @@ def run(case: Callable[[DatabaseWorkers], Coroutine[object, object, None]]) -> l
 
 
 def test_job_returns_its_result_or_exception() -> None:
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         assert await workers.run(threading.get_ident) != threading.get_ident()
         with pytest.raises(ZeroDivisionError):
             await workers.run(lambda: 1 // 0)
@@ -56,7 +58,7 @@ def test_job_returns_its_result_or_exception() -> None:
 
 
 def test_idle_thread_is_reused() -> None:
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         assert len({await workers.run(threading.current_thread) for _ in range(20)}) == 1
 
     assert not run(case)
@@ -66,7 +68,7 @@ def test_idle_thread_is_reused() -> None:
 def test_done_is_called_once_on_the_loop(wait: bool) -> None:
     calls: list[tuple[int, int]] = []
 
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         ended = asyncio.Event()
 
         def done(job: ThreadJob[int]) -> None:
@@ -85,7 +87,7 @@ def test_done_is_called_once_on_the_loop(wait: bool) -> None:
 def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAX_LOOP_BLOCK_FOR_THREAD_SECONDS", WAIT_SECONDS)
 
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         results: list[int] = []
         workers.start_job(lambda: 7, lambda job: results.append(job.result()), wait=True)
         assert results == [7]
@@ -94,7 +96,7 @@ def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPa
 
 
 def test_blocking_budget_is_restored_when_the_loop_runs() -> None:
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         workers.add_loop_blocked_time(limits.SLOW_QUERY_THRESHOLD_SECONDS)
         allowed = [workers.may_block_event_loop]
         await asyncio.sleep(0)
@@ -104,7 +106,7 @@ def test_blocking_budget_is_restored_when_the_loop_runs() -> None:
 
 
 def test_watch_is_called_while_the_job_runs() -> None:
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         for _ in range(2):  # the timer stops between jobs and must start again
             watched = threading.Event()
             done: asyncio.Future[ThreadJob[bool]] = asyncio.get_running_loop().create_future()
@@ -121,7 +123,7 @@ def test_exception_in_a_callback_crashes_the_actor() -> None:
     def done(_job: ThreadJob[int]) -> None:
         raise error
 
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         workers.start_job(int, done)
 
     assert run(case) == [error]
@@ -130,7 +132,7 @@ def test_exception_in_a_callback_crashes_the_actor() -> None:
 def test_stop_waits_for_the_running_job_and_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DATABASE_CLOSE_TIMEOUT_SECONDS", 0.0)
 
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         thread, release = await workers.run(threading.current_thread), threading.Event()
         running = workers.run(partial(release.wait, WAIT_SECONDS))
         with pytest.raises(Unreachable, match="did not stop"):
@@ -147,7 +149,7 @@ def test_stop_waits_for_the_running_job_and_can_be_repeated(monkeypatch: pytest.
 
 
 def test_queue_runs_jobs_in_order_and_continues_after_an_exception() -> None:
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         jobs, ran = SerialJobQueue(workers), list[int]()
         failing = jobs.run(lambda: 1 // 0)
         await asyncio.gather(*[jobs.run(partial(ran.append, number)) for number in range(100)])
@@ -159,7 +161,7 @@ def test_queue_runs_jobs_in_order_and_continues_after_an_exception() -> None:
 
 
 def test_cancelled_job_keeps_its_turn_only_if_it_has_started() -> None:
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         jobs, ran, release = SerialJobQueue(workers), list[str](), threading.Event()
 
         def first() -> None:
@@ -178,7 +180,7 @@ def test_cancelled_job_keeps_its_turn_only_if_it_has_started() -> None:
 
 
 def test_stop_rejects_queued_jobs() -> None:
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         jobs = SerialJobQueue(workers)
         running, queued = jobs.run(lambda: 7), [jobs.run(int), jobs.run(int)]
         await workers.stop()
@@ -189,7 +191,7 @@ def test_stop_rejects_queued_jobs() -> None:
 
 
 def test_blocked_queue_does_not_delay_another_on_the_same_workers() -> None:
-    async def case(workers: DatabaseWorkers) -> None:
+    async def case(workers: DatabaseWorkerThreads) -> None:
         blocked, free, release = SerialJobQueue(workers), SerialJobQueue(workers), threading.Event()
         first, second = blocked.run(partial(release.wait, WAIT_SECONDS)), blocked.run(release.is_set)
         assert [await free.run(partial(int, number)) for number in range(5)] == [*range(5)]

@@ -70,7 +70,7 @@ def test_on_demand_link_dials_only_when_wanted() -> None:
         )
         await asyncio.sleep(60)
         assert service.dials == 1
-        link.request_connection()
+        link.trigger_reconnect_attempt()
         await asyncio.sleep(60)
         assert service.dials == 2
         link.close()

@@ -8,7 +8,7 @@ from collections.abc import Awaitable
 import pytest
 from tests.services.local_system import LocalSurroundings
 
-from raylite.actors.core.messages import InspectLog
+from raylite.actors.core.messages import LogStatusRequest
 from raylite.actors.service.service import ActorService
 from raylite.actors.stream.codec import WireMessage, encode_wire_message
 from raylite.actors.stream.connection import Connection
@@ -46,7 +46,7 @@ def test_a_defect_ends_the_process_also_when_the_request_came_by_ray() -> None:
         surroundings = LocalSurroundings()
         service = Broken("broken", "enam", SETTINGS, surroundings)
         with pytest.raises(KeyError):
-            await service.ask(encode_wire_message(InspectLog("db")))
+            await service.ask(encode_wire_message(LogStatusRequest("db")))
         assert [type(one) for one in surroundings.crashes] == [KeyError]
         await service.stop()
 

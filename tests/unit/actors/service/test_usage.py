@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.service import responses
-from raylite.actors.service.metrics import Metric, actor_metrics
+from raylite.actors.service.metrics import MetricSample, collect_actor_metrics
 from raylite.actors.service.responses import QueryResponder
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, StatementError
-from raylite.policies.metrics import METRICS
+from raylite.policies.metrics import METRIC_INFO_BY_NAME
 from raylite.policies.query import (
     Answer,
     Failure,
@@ -25,7 +25,7 @@ from raylite.policies.query import (
     Statement,
     StatementMeta,
 )
-from raylite.policies.sql.fingerprints import without_literals
+from raylite.policies.sql.fingerprints import replace_literals_with_placeholders
 from raylite.policies.status import ActorStatus, StatementTotals
 
 MARK = Bookmark(3, 14, b"four", bytes(12))
@@ -66,7 +66,7 @@ def served(monkeypatch: pytest.MonkeyPatch) -> QueryResponder:
 
 
 def told(status: ActorStatus, served: QueryResponder) -> dict[tuple[str, str], float]:
-    return {(name, tags.get("le", "")): value for name, value, tags in actor_metrics(status, served)}
+    return {(name, tags.get("le", "")): value for name, value, tags in collect_actor_metrics(status, served)}
 
 
 def test_queries_rows_and_errors_are_counted(served: QueryResponder) -> None:
@@ -97,7 +97,7 @@ def test_latency_is_a_cumulative_histogram(served: QueryResponder) -> None:
     ],
 )
 def test_texts_with_other_values_are_the_same(text: str, plain: str) -> None:
-    assert without_literals(text) == plain
+    assert replace_literals_with_placeholders(text) == plain
 
 
 def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
@@ -134,11 +134,11 @@ def test_guest_keeps_few_statements() -> None:
     )
 
 
-def metrics() -> list[Metric]:
+def metrics() -> list[MetricSample]:
     return [
         one
         for status in (PRIMARY, REPLICA, FOLLOWER, HOST)
-        for one in actor_metrics(status, QueryResponder("", "", primary=False))
+        for one in collect_actor_metrics(status, QueryResponder("", "", primary=False))
     ]
 
 
@@ -149,7 +149,7 @@ def test_a_name_always_has_the_same_tags() -> None:
 
 
 def test_metrics_table_describes_exactly_the_reported_metrics() -> None:
-    assert {name for name, _, _ in metrics()} == set(METRICS)
+    assert {name for name, _, _ in metrics()} == set(METRIC_INFO_BY_NAME)
 
 
 def test_the_dashboard_asks_for_every_metric_and_no_other() -> None:

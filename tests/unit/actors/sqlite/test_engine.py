@@ -302,7 +302,7 @@ def test_after_a_commit_that_was_never_handed_on_nothing_is_run(
     handed_on: list[int] = []
     engine = Engine.open_writer(str(path), lambda frames, _: handed_on.append(frames))
     with monkeypatch.context() as patch:
-        patch.setattr(StatementRun, "result", fails)
+        patch.setattr(StatementRun, "build_result_rows", fails)
         create = query(Mode.RUN, Statement("CREATE TABLE t (a)"))
         with pytest.raises(MemoryError):
             _ = engine.execute_group_commit([create], 5.0) if together else engine.execute(create, 5.0)
@@ -532,7 +532,7 @@ def test_after_a_shared_transaction_that_failed_the_last_row_is_the_one_before(d
     with pytest.raises(GroupCommitRolledBack):
         database.writer.execute_group_commit(sent, 1.0)
     assert database.run("SELECT last_insert_rowid()").results[0].rows == [(50,)]
-    assert database.writer.change_counters[0] == 50
+    assert database.writer.last_rowid_and_change_counts[0] == 50
 
 
 def test_inline_read_with_few_slow_steps_leaves_the_loop(

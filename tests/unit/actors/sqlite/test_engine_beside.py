@@ -49,9 +49,9 @@ def reader(tmp_path: Path, writer: Engine, monkeypatch: pytest.MonkeyPatch) -> I
 def test_reader_reports_the_writers_counters(writer: Engine, reader: Engine) -> None:
     run(writer, "INSERT INTO t VALUES (5)")
     writer.execute_group_commit([query("INSERT INTO t VALUES (6), (7)")], 10.0)
-    assert writer.change_counters == (7, 2, 3)
+    assert writer.last_rowid_and_change_counts == (7, 2, 3)
     for recalls, expected in [(None, (7, 2, 3)), ((5, 1), (5, 1, 3)), (None, (7, 2, 3))]:
-        reader.set_change_counters(writer.change_counters)
+        reader.set_change_counters(writer.last_rowid_and_change_counts)
         assert reader.execute(replace(query(COUNTERS), recalls=recalls), 10.0).results[0].rows == [expected]
 
 
@@ -62,9 +62,9 @@ def test_counters_hide_an_open_transaction(writer: Engine, end: Mode, expected: 
         writer.execute(replace(query("INSERT INTO t VALUES (6), (7)"), transaction=b"t" * 16), 10.0).error
         is None
     )
-    assert writer.change_counters == (5, 1, 1)
+    assert writer.last_rowid_and_change_counts == (5, 1, 1)
     assert writer.execute(replace(query("", end), transaction=b"t" * 16, step=1), 10.0).error is None
-    assert writer.change_counters == expected
+    assert writer.last_rowid_and_change_counts == expected
 
 
 @pytest.mark.parametrize("mode", [Mode.RUN, Mode.BATCH, Mode.SCRIPT])

@@ -13,7 +13,7 @@ from uuid import RFC_4122, UUID
 import apsw
 import pytest
 
-from raylite.actors.sqlite.apsw_types import Cursor, typed_connection
+from raylite.actors.sqlite.apsw_types import Cursor, cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.functions import register_sql_functions
@@ -66,10 +66,10 @@ def test_it_has_those_of_django_that_sqlite_has_not() -> None:
             self.names[name.lower()] = count
 
         def execute(self, sql: str) -> Cursor:
-            return typed_connection(apsw.Connection(":memory:")).execute(sql)
+            return cast_to_typed_connection(apsw.Connection(":memory:")).execute(sql)
 
     importlib.import_module("django.db.backends.sqlite3._functions").register(Known())
-    connection = typed_connection(apsw.Connection(":memory:"))
+    connection = cast_to_typed_connection(apsw.Connection(":memory:"))
     register_sql_functions(connection)
     there = {*connection.execute("SELECT name, narg FROM pragma_function_list")}
     assert {*Known.names.items()} - there == {("regexp", 2)}, "which an extension brings"

@@ -31,8 +31,8 @@ def _journal(directory: DataDirectory, number: int, system_id: str) -> None:
 
 
 def test_a_directory_founds_a_system_once(tmp_path: Path) -> None:
-    first = _directory(tmp_path).ensure_system_record()
-    assert _directory(tmp_path).ensure_system_record() == first
+    first = _directory(tmp_path).ensure_installation_identity()
+    assert _directory(tmp_path).ensure_installation_identity() == first
     assert len({first.system_id, first.registry_id, first.secret[:32]}) == 3
 
 
@@ -45,16 +45,16 @@ def test_other_users_of_the_machine_see_nothing_of_it(tmp_path: Path) -> None:
 
 def test_a_copy_on_any_node_starts_the_same_system(tmp_path: Path) -> None:
     first, node, head = (_directory(tmp_path / name) for name in ("first", "node", "head"))
-    record = first.ensure_system_record()
+    record = first.ensure_installation_identity()
     node.store_system_identity_and_followers(record, MEMBERS, 7)
-    assert head.ensure_system_record([node.read_contents()]) == record
+    assert head.ensure_installation_identity([node.read_contents()]) == record
     assert head.read_initial_registry_followers() == MEMBERS
     assert head.read_contents().next_follower_number == 7
 
 
 def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
-    record = directory.ensure_system_record()
+    record = directory.ensure_installation_identity()
     directory.store_system_identity_and_followers(record, MEMBERS, 5)
     directory.store_system_identity_and_followers(record, MEMBERS, 5)
     with pytest.raises(Corrupt, match="first start was interrupted"):
@@ -81,7 +81,7 @@ def test_cold_storage_elsewhere_stays_there(tmp_path: Path, place: str) -> None:
 
 def test_the_retention_stays_until_another_is_given(tmp_path: Path) -> None:
     directory = DataDirectory(tmp_path / "system")
-    directory.ensure_system_record()
+    directory.ensure_installation_identity()
     day = 24 * 3600.0
     assert [directory.update_cold_retention_seconds(given) for given in (0, 90 * day, 0, 7 * day, 0)] == [
         30 * day, 90 * day, 90 * day, 7 * day, 7 * day,
@@ -94,7 +94,7 @@ def test_the_retention_stays_until_another_is_given(tmp_path: Path) -> None:
 
 def test_numbers_of_followers_only_rise(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
-    record = directory.ensure_system_record()
+    record = directory.ensure_installation_identity()
     directory.store_system_identity_and_followers(record, None, 7)
     directory.store_system_identity_and_followers(record, None, 5)
     assert directory.read_contents().next_follower_number == 7
@@ -102,7 +102,7 @@ def test_numbers_of_followers_only_rise(tmp_path: Path) -> None:
 
 def test_journals_are_told_with_their_owner_and_one_that_was_never_opened_is_none(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
-    record = directory.ensure_system_record()
+    record = directory.ensure_installation_identity()
     _journal(directory, 3, record.system_id)
     (directory.path / "followers" / "4").mkdir()
     (directory.path / "followers" / "notes").mkdir()
@@ -112,10 +112,10 @@ def test_journals_are_told_with_their_owner_and_one_that_was_never_opened_is_non
 
 def test_another_systems_copy_is_refused(tmp_path: Path) -> None:
     ours, theirs = _directory(tmp_path / "ours"), _directory(tmp_path / "theirs")
-    record = theirs.ensure_system_record()
-    ours.ensure_system_record()
+    record = theirs.ensure_installation_identity()
+    ours.ensure_installation_identity()
     with pytest.raises(ForeignDirectory, match=record.system_id):
-        ours.ensure_system_record([theirs.read_contents()])
+        ours.ensure_installation_identity([theirs.read_contents()])
     with pytest.raises(ForeignDirectory):
         ours.store_system_identity_and_followers(record, None, 0)
 
@@ -124,7 +124,7 @@ def test_nothing_is_founded_over_journals_whose_record_is_lost(tmp_path: Path) -
     node, new = _directory(tmp_path / "node"), _directory(tmp_path / "new")
     _journal(node, 2, "a system that was")
     with pytest.raises(ForeignDirectory, match="a system that was"):
-        new.ensure_system_record([node.read_contents()])
+        new.ensure_installation_identity([node.read_contents()])
     assert new.read_contents() == DirectoryContents()
 
 
@@ -159,7 +159,7 @@ def test_a_node_may_have_its_files_elsewhere_but_virtual_regions_do_not(
 
 def test_a_copied_system_does_not_write_among_the_objects_of_the_original(tmp_path: Path) -> None:
     cold, original = str(tmp_path / "cold"), _directory(tmp_path / "original")
-    record = original.ensure_system_record()
+    record = original.ensure_installation_identity()
     assert claim_cold_storage(original, record, cold) == cold
     shutil.copytree(original.path, tmp_path / "copy")
     copy = DataDirectory(tmp_path / "copy")

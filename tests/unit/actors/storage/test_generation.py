@@ -24,7 +24,7 @@ from raylite.actors.storage.directory import (
 )
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 
 
@@ -70,9 +70,9 @@ def test_a_directory_has_one_owner_and_keeps_its_id(tmp_path: Path) -> None:
     first.unlock()
     second = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
     other = DatabaseDirectory.create_and_lock(tmp_path / "b", 0)
-    assert second.id == first.id
-    assert other.id != first.id
-    assert len(first.id) == 32
+    assert second.random_directory_id == first.random_directory_id
+    assert other.random_directory_id != first.random_directory_id
+    assert len(first.random_directory_id) == 32
     second.unlock()
     other.unlock()
 
@@ -80,10 +80,10 @@ def test_a_directory_has_one_owner_and_keeps_its_id(tmp_path: Path) -> None:
 def test_an_id_that_was_half_written_is_made_anew(tmp_path: Path) -> None:
     first = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
     first.unlock()
-    (tmp_path / "a" / "lock").write_text(first.id[:20])
+    (tmp_path / "a" / "lock").write_text(first.random_directory_id[:20])
     second = DatabaseDirectory.create_and_lock(tmp_path / "a", 0)
-    assert len(second.id) == 32
-    assert second.id != first.id
+    assert len(second.random_directory_id) == 32
+    assert second.random_directory_id != first.random_directory_id
     second.unlock()
 
 
@@ -92,7 +92,7 @@ def test_who_does_not_get_a_directory_takes_a_fresh_one_that_is_removed_later(tm
     second = DatabaseDirectory.lock_or_create_fallback_dir(tmp_path / "a", 0)
     assert second.path.parent == tmp_path
     assert second.path != first.path
-    assert second.id != first.id
+    assert second.random_directory_id != first.random_directory_id
     first.unlock()
     third = DatabaseDirectory.lock_or_create_fallback_dir(tmp_path / "a", 0)
     assert third.path == first.path
@@ -106,7 +106,7 @@ def test_who_does_not_get_a_directory_takes_a_fresh_one_that_is_removed_later(tm
 def test_a_first_generation_is_the_empty_image_at_the_origin(directory: DatabaseDirectory) -> None:
     generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert generation.database_path.read_bytes() == EMPTY_DATABASE_FILE_CONTENT
-    assert generation.applied_position == initial_bookmark(DATABASE)
+    assert generation.applied_position == empty_log_bookmark(DATABASE)
     assert generation.replay_target_position is None
     assert generation.previous_file_discard_reason == ""
 
@@ -160,7 +160,7 @@ def test_a_replay_that_was_cut_short_leaves_a_goal_that_the_next_must_pass(
     running.__exit__(KeyboardInterrupt)
     generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert (generation.applied_position, generation.replay_target_position) == (
-        initial_bookmark(DATABASE),
+        empty_log_bookmark(DATABASE),
         goal,
     )
     replay(generation, primary.entries, goal)
@@ -186,7 +186,7 @@ def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
             entries[start + 1 : end + 1],
             entries[end].position,
         )
-        Engine.open_replica_reader(str(directory.generation_folders()[-1] / "database")).close()
+        Engine.open_replica_reader(str(directory.list_file_generation_folders()[-1] / "database")).close()
         generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
         assert (generation.applied_position, generation.replay_target_position) == (
             entries[end].position,
@@ -259,7 +259,7 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
     assert "page 1 gives an invalid database size" in again.previous_file_discard_reason
     assert (again.applied_position, again.replay_target_position, again.database_path.read_bytes()) == (
-        initial_bookmark(DATABASE),
+        empty_log_bookmark(DATABASE),
         None,
         EMPTY_DATABASE_FILE_CONTENT,
     )
@@ -280,7 +280,7 @@ def test_a_goal_is_never_lowered(directory: DatabaseDirectory, primary: Primary)
 def change(directory: DatabaseDirectory, record: DatabaseFileMetadata | None, what: str) -> None:
     """Makes the directory doubtful."""
     assert record is not None
-    database = directory.generation_folders()[-1] / "database"
+    database = directory.list_file_generation_folders()[-1] / "database"
     match what:
         case "another boot":
             directory.write_file_metadata(msgspec.structs.replace(record, boot_id="another"))
@@ -320,17 +320,17 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
     assert generation.previous_file_discard_reason
     assert generation.database_path.read_bytes() == EMPTY_DATABASE_FILE_CONTENT
     assert (generation.applied_position, generation.replay_target_position) == (
-        initial_bookmark(DATABASE),
+        empty_log_bookmark(DATABASE),
         None,
     )
-    assert directory.generation_folders() == [generation.folder_path]
+    assert directory.list_file_generation_folders() == [generation.folder_path]
 
 
 def test_the_file_of_another_database_is_thrown_away(directory: DatabaseDirectory, primary: Primary) -> None:
     replayed(directory, primary)
     generation = DatabaseFileGeneration.take_over_previous_file(directory, "other")
     assert generation.previous_file_discard_reason
-    assert generation.applied_position == initial_bookmark("other")
+    assert generation.applied_position == empty_log_bookmark("other")
 
 
 def test_a_forgotten_copy_begins_empty(directory: DatabaseDirectory, primary: Primary) -> None:
@@ -338,7 +338,7 @@ def test_a_forgotten_copy_begins_empty(directory: DatabaseDirectory, primary: Pr
     forgotten.invalidate()
     forgotten.set_applied_position(primary.entries[0].position)
     generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
-    assert generation.applied_position == initial_bookmark(DATABASE)
+    assert generation.applied_position == empty_log_bookmark(DATABASE)
     assert generation.database_path.read_bytes() == EMPTY_DATABASE_FILE_CONTENT
 
 
@@ -362,7 +362,7 @@ def test_a_record_of_any_bytes_leads_to_an_empty_file(
     (directory.path / "record").write_bytes(record)
     generation = DatabaseFileGeneration.take_over_previous_file(directory, DATABASE)
     assert generation.previous_file_discard_reason
-    assert generation.applied_position == initial_bookmark(DATABASE)
+    assert generation.applied_position == empty_log_bookmark(DATABASE)
 
 
 def test_no_flipped_bit_of_a_record_is_believed(directory: DatabaseDirectory, primary: Primary) -> None:
@@ -395,7 +395,7 @@ def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> 
         assert not waiting.done()
         owner.unlock()
         successor = await waiting
-        assert successor.id == owner.id
+        assert successor.random_directory_id == owner.random_directory_id
         assert not successor.temp_file_folder.exists()
         successor.unlock()
 
@@ -404,7 +404,7 @@ def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> 
 
 def test_shorter_record_and_keys_replace_longer_ones(tmp_path: Path) -> None:
     directory = DatabaseDirectory.create_and_lock(tmp_path, 0)
-    short = DatabaseFileMetadata(DATABASE, directory.boot_id, initial_bookmark(DATABASE))
+    short = DatabaseFileMetadata(DATABASE, directory.boot_id, empty_log_bookmark(DATABASE))
     directory.write_file_metadata(
         msgspec.structs.replace(short, replay_target_position=short.applied_position)
     )

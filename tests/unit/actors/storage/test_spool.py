@@ -33,9 +33,9 @@ def test_parts_may_come_in_any_order_and_the_digest_covers_all(tmp_path: Path) -
     file.write(b"abc", 0)
     assert (file.read(2, 3), file.read(6, 3)) == (b"cde", b"")
     (tmp_path / "same").write_bytes(b"abcdef")
-    assert file.digest(lambda: None) == compute_file_digest(tmp_path / "same", lambda: None)
+    assert file.compute_content_hash(lambda: None) == compute_file_digest(tmp_path / "same", lambda: None)
     (tmp_path / "other").write_bytes(b"abcdeF")
-    assert file.digest(lambda: None) != compute_file_digest(tmp_path / "other", lambda: None)
+    assert file.compute_content_hash(lambda: None) != compute_file_digest(tmp_path / "other", lambda: None)
 
 
 def test_a_removed_file_is_an_error_of_the_tree_and_removing_again_is_none(tmp_path: Path) -> None:
@@ -47,7 +47,7 @@ def test_a_removed_file_is_an_error_of_the_tree_and_removing_again_is_none(tmp_p
     with pytest.raises(Unreachable):
         file.write(b"x", 0)
     with pytest.raises(Unreachable):
-        file.digest(lambda: None)
+        file.compute_content_hash(lambda: None)
 
 
 def test_a_digest_can_be_ended(tmp_path: Path) -> None:
@@ -57,4 +57,4 @@ def test_a_digest_can_be_ended(tmp_path: Path) -> None:
     file = ImportExportTempFolder(tmp_path / "transfers").create_file(1)
     file.write(b"x", 0)
     with pytest.raises(Interrupted):
-        file.digest(stop)
+        file.compute_content_hash(stop)

@@ -14,8 +14,8 @@ from raylite.actors.storage.wal_format import (
     FRAME_BYTES,
     FRAME_HEADER_BYTES,
     FRAME_HEADER_STRUCT,
-    HEADER_BYTES,
     PAGE_SIZE,
+    WAL_HEADER_BYTES,
     ByteOrder,
     Checksum,
     WalHeader,
@@ -57,11 +57,11 @@ def test_frames_are_sealed_as_the_loop_over_words_would(order: ByteOrder, seed: 
 def test_a_header_comes_back_as_it_went(order: ByteOrder) -> None:
     header = WalHeader(order, 7, b"12345678")
     encoded, _ = header.encode()
-    assert len(encoded) == HEADER_BYTES
+    assert len(encoded) == WAL_HEADER_BYTES
     assert WalHeader.decode(encoded) == header
 
 
-@pytest.mark.parametrize("at", range(HEADER_BYTES))
+@pytest.mark.parametrize("at", range(WAL_HEADER_BYTES))
 def test_a_header_with_a_changed_byte_is_refused(at: int) -> None:
     encoded, _ = WalHeader("little", 7, b"12345678").encode()
     with pytest.raises(Corrupt):
@@ -76,12 +76,12 @@ def test_a_wal_of_sqlite_is_encoded_to_the_same_bytes(tmp_path: Path) -> None:
     primary.run("INSERT INTO t VALUES (randomblob(30000))")
     wal = primary.path.with_name("primary.db-wal").read_bytes()
     primary.close()
-    header = WalHeader.decode(wal[:HEADER_BYTES])
+    header = WalHeader.decode(wal[:WAL_HEADER_BYTES])
     encoded, start = header.encode()
-    assert encoded == wal[:HEADER_BYTES]
-    frames = bytearray(wal[HEADER_BYTES:])
+    assert encoded == wal[:WAL_HEADER_BYTES]
+    frames = bytearray(wal[WAL_HEADER_BYTES:])
     for at in range(0, len(frames), FRAME_BYTES):
         frames[at + 8 : at + FRAME_HEADER_BYTES] = bytes(16)
     fill_frame_checksums(frames, header.salts, start, header.checksum_byte_order)
-    assert bytes(frames) == wal[HEADER_BYTES:]
+    assert bytes(frames) == wal[WAL_HEADER_BYTES:]
     assert frame_offset(1 + len(frames) // FRAME_BYTES) == len(wal)

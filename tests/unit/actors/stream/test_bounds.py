@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on, until
 
-from raylite.actors.core.messages import InspectLog, Joined
+from raylite.actors.core.messages import CreateLogReply, LogStatusRequest
 from raylite.actors.stream.codec import (
-    REPLY,
-    REQUEST,
+    REPLY_FRAME_KIND,
+    REQUEST_FRAME_KIND,
     Frame,
     FrameParser,
     WireMessage,
@@ -136,7 +136,7 @@ def test_a_member_outlives_the_handshake_deadline(run: Run, monkeypatch: pytest.
         server = await Server.start(LISTENER, lambda _, message: message, "127.0.0.1")
         member, stranger = await connect(DIALLER, server.endpoint, no_handler), await Raw.dial(server)
         assert await stranger.was_dropped()
-        assert await member.call(InspectLog("db")) == InspectLog("db")
+        assert await member.call(LogStatusRequest("db")) == LogStatusRequest("db")
         await stranger.close()
         await member.stop()
         await server.stop()
@@ -170,7 +170,7 @@ def test_requests_before_the_proof_are_not_heard(run: Run) -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
         raw = await Raw.dial(server)
         raw.writer.write(ClientHandshake(DIALLER, server.endpoint).encode_hello())
-        raw.send(REQUEST, 1, InspectLog("db"))
+        raw.send(REQUEST_FRAME_KIND, 1, LogStatusRequest("db"))
         assert await raw.was_dropped()
         assert not server.connections
         await raw.close()
@@ -189,7 +189,7 @@ def test_a_recorded_hello_opens_nothing(run: Run) -> None:
         await until(lambda: len(server.connections) == 1)
         second = await Raw.dial(server)
         second.writer.write(dialling.encode_hello() + proof)
-        second.send(REQUEST, 1, InspectLog("db"))
+        second.send(REQUEST_FRAME_KIND, 1, LogStatusRequest("db"))
         assert await second.was_dropped()
         assert (len(server.connections), server.failed_handshake_count) == (1, 1)
         await first.close()
@@ -205,13 +205,13 @@ def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
         raw, dialling = await Raw.dial(server), ClientHandshake(DIALLER, server.endpoint)
         raw.writer.write(dialling.encode_hello())
         buffer = bytearray(dialling.receive(await raw.frame())[1])
-        append_message_frame(buffer, REQUEST, 9, InspectLog("db"))
+        append_message_frame(buffer, REQUEST_FRAME_KIND, 9, LogStatusRequest("db"))
         raw.writer.write(bytes(buffer))
         frame = await raw.frame()
         assert (frame.kind, frame.request_number, decode_wire_message(frame.payload)) == (
-            REPLY,
+            REPLY_FRAME_KIND,
             9,
-            InspectLog("db"),
+            LogStatusRequest("db"),
         )
         await raw.close()
         await server.stop()
@@ -222,9 +222,9 @@ def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
 @pytest.mark.parametrize(
     ("kind", "payload", "reason"),
     [
-        (REQUEST, b"\xc1", "invalid message"),
-        (REQUEST, b"", "invalid message"),
-        (REPLY, InspectLog("db"), "matches no pending request"),
+        (REQUEST_FRAME_KIND, b"\xc1", "invalid message"),
+        (REQUEST_FRAME_KIND, b"", "invalid message"),
+        (REPLY_FRAME_KIND, LogStatusRequest("db"), "matches no pending request"),
         (5, b"", "matches no pending request"),
         (3, b"", "matches no pending request"),
         (16, b"", "kind 16"),
@@ -280,12 +280,12 @@ def test_a_flood_of_requests_is_read_only_as_far_as_the_bound(
         server = await Server.start(LISTENER, handler, "127.0.0.1")
         raw = await Raw.member(server)
         for number in range(1000):
-            raw.send(REQUEST, number, InspectLog("db"))
+            raw.send(REQUEST_FRAME_KIND, number, LogStatusRequest("db"))
         await until(lambda: len(waiting) == 17)
         replies: list[int] = []
         while len(replies) < 1000:
             assert len(waiting) <= len(replies) + 17
-            waiting[len(replies)].set_result(Joined("db", "i"))
+            waiting[len(replies)].set_result(CreateLogReply("db", "i"))
             replies.append((await raw.frame()).request_number)
         assert replies == list(range(1000))
         assert most == 17
@@ -302,10 +302,10 @@ def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
         await until(lambda: len(server.connections) == 1)
         (connection,) = server.connections
         for number in range(64):
-            raw.send(REQUEST, number, InspectLog("db"))
+            raw.send(REQUEST_FRAME_KIND, number, LogStatusRequest("db"))
         other = await connect(DIALLER, server.endpoint, no_handler)
         await until(lambda: connection.unanswered_incoming_count > 0)
-        assert await other.call(InspectLog("db")) == LARGE
+        assert await other.call(LogStatusRequest("db")) == LARGE
         assert connection._send_buffer.unsent_bytes <= limits.SOCKET_WRITE_BUFFER_BYTES + (3 << 20)
         for number in range(64):
             assert (await raw.frame()).request_number == number
@@ -333,7 +333,7 @@ def test_a_peer_that_does_not_read_holds_up_only_itself(run: Run, monkeypatch: p
             await raw.close()
 
         asleep = await asyncio.start_server(sleeper, "127.0.0.1", 0)
-        awake = await Server.start(LISTENER, lambda _, message: Joined("db", "i"), "127.0.0.1")
+        awake = await Server.start(LISTENER, lambda _, message: CreateLogReply("db", "i"), "127.0.0.1")
         endpoint = awake.endpoint
         port: int = asleep.sockets[0].getsockname()[1]
         stuck = await connect(DIALLER, Endpoint(endpoint.host, port, endpoint.actor, "enam"), no_handler)
@@ -341,7 +341,7 @@ def test_a_peer_that_does_not_read_holds_up_only_itself(run: Run, monkeypatch: p
         results: list[object] = []
         while not results:
             stuck.send_with_callback(LARGE, results.append)
-            assert await lively.call(LARGE) == Joined("db", "i")
+            assert await lively.call(LARGE) == CreateLogReply("db", "i")
         assert isinstance(results[0], Overloaded)
         assert stuck._send_buffer.unsent_bytes <= limits.MAX_UNSENT_BYTES_PER_CONNECTION + (2 << 20)
         assert await lively.ping() < 5
@@ -371,7 +371,7 @@ def test_stopping_does_not_wait_for_a_peer_that_does_not_read(
         server = await Server.start(LISTENER, lambda _, message: LARGE, "127.0.0.1")
         raw = await Raw.member(server)
         for number in range(32):
-            raw.send(REQUEST, number, InspectLog("db"))
+            raw.send(REQUEST_FRAME_KIND, number, LogStatusRequest("db"))
         await until(lambda: any(connection.unanswered_incoming_count for connection in server.connections))
         await server.stop()
         assert await raw.was_dropped()

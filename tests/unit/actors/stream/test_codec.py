@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylite.actors.core.messages import Append, Chunks, InspectLog, ReadChunks
+from raylite.actors.core.messages import AppendRequest, LogStatusRequest, ReadChunksReply, ReadChunksRequest
 from raylite.actors.stream.codec import (
     FRAME_HEADER_STRUCT,
     PING,
-    REPLY,
-    REQUEST,
+    REPLY_FRAME_KIND,
+    REQUEST_FRAME_KIND,
     FrameParser,
     ProtocolViolation,
     WireMessage,
@@ -26,9 +26,9 @@ from raylite.actors.stream.codec import (
     encode_wire_message,
 )
 from raylite.policies import limits
-from raylite.policies.bookmark import initial_bookmark
+from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import ConstraintError, Error, NoReply, ParameterError
-from raylite.policies.features.transfer import OpenExport, RunImport
+from raylite.policies.features.transfer import RunImportRequest, StartExportRequest
 from raylite.policies.query import (
     Answer,
     Failure,
@@ -41,7 +41,7 @@ from raylite.policies.query import (
     error_to_failure,
 )
 
-PLACE = initial_bookmark("db")
+PLACE = empty_log_bookmark("db")
 META = StatementMeta(0.5, 1, 7, True, 8192, None, 2)
 VALUES = st.one_of(
     st.none(),
@@ -84,10 +84,15 @@ PAYLOADS: st.SearchStrategy[WireMessage] = st.one_of(
         st.lists(st.one_of(st.text(), st.integers(0, 9)), max_size=3).map(tuple),
         st.text(),
     ),
-    st.builds(InspectLog, st.text()),
-    st.builds(ReadChunks, st.text(), st.text(), st.just(PLACE), st.integers(0, 2**40)),
+    st.builds(LogStatusRequest, st.text()),
+    st.builds(ReadChunksRequest, st.text(), st.text(), st.just(PLACE), st.integers(0, 2**40)),
     st.builds(
-        Chunks, st.text(), st.just(PLACE), st.lists(st.binary(max_size=99)), st.just(PLACE), st.just(PLACE)
+        ReadChunksReply,
+        st.text(),
+        st.just(PLACE),
+        st.lists(st.binary(max_size=99)),
+        st.just(PLACE),
+        st.just(PLACE),
     ),
 )
 FRAMES = st.lists(
@@ -190,12 +195,12 @@ def test_a_taken_frame_leaves_nothing_behind() -> None:
 def test_payloads_come_back_as_they_were(payload: WireMessage) -> None:
     assert decode_wire_message(encode_wire_message(payload)) == payload
     buffer = bytearray(b"before")
-    size = append_message_frame(buffer, REQUEST, 5, payload)
+    size = append_message_frame(buffer, REQUEST_FRAME_KIND, 5, payload)
     frames = FrameParser(1 << 20)
     frames.feed(bytes(buffer[6:]))
     frame = frames.next_frame()
     assert frame is not None
-    assert (frame.kind, frame.request_number, len(frame.payload)) == (REQUEST, 5, size)
+    assert (frame.kind, frame.request_number, len(frame.payload)) == (REQUEST_FRAME_KIND, 5, size)
     assert decode_wire_message(frame.payload) == payload
 
 
@@ -265,7 +270,7 @@ def test_only_messages_of_the_union_are_accepted(message: object) -> None:
 
 
 def test_deep_nesting_is_refused_without_a_crash() -> None:
-    nested = b"\x93" + encode_wire_message(InspectLog("db"))[1:] + b"\x91" * 200_000 + b"\xc0"
+    nested = b"\x93" + encode_wire_message(LogStatusRequest("db"))[1:] + b"\x91" * 200_000 + b"\xc0"
     with pytest.raises(ProtocolViolation):
         decode_wire_message(nested)
 
@@ -281,7 +286,7 @@ def test_a_query_that_cannot_be_encoded_is_the_callers_fault_and_leaves_no_trace
     buffer = bytearray(b"before")
     with pytest.raises(ParameterError, match="Nothing was applied"):
         append_message_frame(
-            buffer, REQUEST, 1, Query("db", Mode.RUN, (Statement("SELECT ?", (value,)),), "", 1.0)
+            buffer, REQUEST_FRAME_KIND, 1, Query("db", Mode.RUN, (Statement("SELECT ?", (value,)),), "", 1.0)
         )
     assert buffer == b"before"
 
@@ -289,7 +294,7 @@ def test_a_query_that_cannot_be_encoded_is_the_callers_fault_and_leaves_no_trace
 def test_an_answer_that_cannot_be_encoded_is_our_own_fault() -> None:
     buffer = bytearray(b"before")
     with pytest.raises(UnicodeEncodeError):
-        append_message_frame(buffer, REPLY, 1, InspectLog("\ud800"))
+        append_message_frame(buffer, REPLY_FRAME_KIND, 1, LogStatusRequest("\ud800"))
     assert buffer == b"before"
 
 
@@ -327,7 +332,7 @@ def test_the_frame_of_an_empty_ping_is_thirteen_bytes() -> None:
 
 
 def test_an_append_of_one_page_costs_little_more_than_the_page() -> None:
-    append = Append("d" * 32, "i" * 16, 1, 1, "dir", PLACE, [bytes(4200)], PLACE, PLACE)
+    append = AppendRequest("d" * 32, "i" * 16, 1, 1, "dir", PLACE, [bytes(4200)], PLACE, PLACE)
     assert len(encode_wire_message(append)) < 4200 + 300
 
 
@@ -335,8 +340,8 @@ def test_an_append_of_one_page_costs_little_more_than_the_page() -> None:
     "payload",
     [
         Query("shop", Mode.RUN, (), "", math.nan),
-        OpenExport("shop", "", math.nan),
-        RunImport("transfer", "digest", math.nan),
+        StartExportRequest("shop", "", math.nan),
+        RunImportRequest("transfer", "digest", math.nan),
     ],
 )
 def test_no_deadline_is_made_of_what_is_no_number(payload: WireMessage) -> None:

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.actors.stream.test_stream import accepted, agree, pair
 from tests.unit.stream_world import LOOPS, append, run_on, until
 
-from raylite.actors.core.messages import Appended
+from raylite.actors.core.messages import AppendReply
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, Unreachable
 from raylite.policies.query import Mode, Query, Statement
@@ -72,7 +72,7 @@ def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
     )
 
     def handler(connection, message):
-        return large if message.number == 1 else agree(connection, message)
+        return large if message.message_number == 1 else agree(connection, message)
 
     async def body():
         async with pair(handler) as (connection, server):
@@ -80,10 +80,10 @@ def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
             connection._transport.pause_reading()
             first, second = connection.start_request(append(1)), connection.start_request(append(2))
             await until(lambda: other._replies_awaiting_buffer_space)
-            other.fence("actor", "stopped")
+            other.reject_incoming_requests("actor", "stopped")
             other.begin_shutdown()
             connection._transport.resume_reading()
             assert await first == large
-            assert isinstance(await second, Appended)
+            assert isinstance(await second, AppendReply)
 
     run(body)

@@ -11,7 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.stream.codec import AUTH_PROOF, HANDSHAKE_WELCOME, Frame, FrameParser, ProtocolViolation
+from raylite.actors.stream.codec import (
+    HANDSHAKE_AUTH_PROOF,
+    HANDSHAKE_WELCOME,
+    Frame,
+    FrameParser,
+    ProtocolViolation,
+)
 from raylite.actors.stream.handshake import (
     ClientHandshake,
     Endpoint,
@@ -83,7 +89,7 @@ def test_only_the_diallers_own_mac_under_the_key_is_a_proof(
     welcome = listening.receive(hello)
     assert isinstance(welcome, bytes)
     proof = mac(key, side, hello, bytes(frame(welcome).payload[32:]))
-    forged = Frame(AUTH_PROOF, hello.request_number, memoryview(proof))
+    forged = Frame(HANDSHAKE_AUTH_PROOF, hello.request_number, memoryview(proof))
     if accepted:
         assert listening.receive(forged) == Peer("primary:shop", "weur", "p1")
     else:
@@ -112,7 +118,7 @@ def test_the_listeners_own_mac_sent_back_proves_nothing() -> None:
     dialling, listening = ClientHandshake(DIALLER, ENDPOINT), ServerHandshake(LISTENER)
     welcome = frame(answer(listening, dialling.encode_hello()))
     with pytest.raises(HandshakeRefused):
-        listening.receive(Frame(AUTH_PROOF, welcome.request_number, welcome.payload[:32]))
+        listening.receive(Frame(HANDSHAKE_AUTH_PROOF, welcome.request_number, welcome.payload[:32]))
 
 
 def test_a_hello_sent_back_to_its_sender_is_refused() -> None:
@@ -128,7 +134,7 @@ def test_a_dialler_is_turned_away_where_another_actor_lives_now() -> None:
     with pytest.raises(HandshakeRefused) as refused:
         listening.receive(frame(dialling.encode_hello()))
     with pytest.raises(Unreachable, match="the address now belongs to follower:2"):
-        dialling.receive(frame(refused.value.response))
+        dialling.receive(frame(refused.value.refusal_frame_to_send))
 
 
 def test_a_dialler_refuses_a_listener_of_another_name_that_holds_the_key() -> None:
@@ -153,7 +159,7 @@ def test_another_version_is_refused_by_either_side_with_words() -> None:
     with pytest.raises(HandshakeRefused) as refused:
         ServerHandshake(LISTENER).receive(frame(with_version(dialling.encode_hello(), PROTOCOL + 1)))
     with pytest.raises(Unreachable, match="version"):
-        dialling.receive(frame(refused.value.response))
+        dialling.receive(frame(refused.value.refusal_frame_to_send))
     welcome = answer(ServerHandshake(LISTENER), dialling.encode_hello())
     with pytest.raises(Unreachable, match="version"):
         dialling.receive(frame(with_version(welcome, PROTOCOL + 1)))

@@ -16,14 +16,14 @@ from raylite.actors.stream import multiplexed_socket
 from raylite.actors.stream.codec import (
     FRAME_HEADER_STRUCT,
     PING,
-    REQUEST,
+    REQUEST_FRAME_KIND,
     FrameParser,
     WireMessage,
     append_frame,
     append_message_frame,
 )
 from raylite.actors.stream.connection import Connection, RequestHandler, WriteBatcher
-from raylite.actors.stream.group import LocalActor
+from raylite.actors.stream.group import LocalActorConnectionContext
 from raylite.actors.stream.handshake import Identity, Peer
 from raylite.actors.stream.multiplexed_socket import MultiplexedSocket
 from raylite.policies import limits
@@ -86,8 +86,10 @@ class World:
     def __init__(self, delay: float = 0.0) -> None:
         loop = asyncio.get_running_loop()
         self.crashes: list[tuple[str, BaseException]] = []
-        self.parties: dict[str, LocalActor] = {}
-        self.caller = LocalActor(DIALLER, echo, lambda error: self.crashes.append(("caller", error)))
+        self.parties: dict[str, LocalActorConnectionContext] = {}
+        self.caller = LocalActorConnectionContext(
+            DIALLER, echo, lambda error: self.crashes.append(("caller", error))
+        )
         self.out, self.back, self.write_batcher = Pipe(), Pipe(), WriteBatcher(loop)
         self.dialler = MultiplexedSocket(
             self.out, FrameParser(0), Peer(HOST, "enam", "1"), write_batcher=self.write_batcher, delay=delay
@@ -104,7 +106,9 @@ class World:
 
     async def open(self, name: str, handler: RequestHandler = echo) -> Connection:
         identity = Identity(name, "enam", KEY)
-        self.parties[name] = LocalActor(identity, handler, lambda error: self.crashes.append((name, error)))
+        self.parties[name] = LocalActorConnectionContext(
+            identity, handler, lambda error: self.crashes.append((name, error))
+        )
         return await self.dialler.open_channel(name, self.caller, Connection)
 
     def inject(self, kind: int, number: int, payload: bytes = b"") -> None:
@@ -259,7 +263,7 @@ def test_bug_in_a_handler_ends_only_its_channel_and_reaches_only_its_guest() -> 
     [
         [(wire.DATA_FRAME_KIND, b"\xff" * 20)],
         [(wire.CREDIT_FRAME_KIND, b"x")],
-        [(wire.CREDIT_FRAME_KIND, wire.encode_credit(1))],
+        [(wire.CREDIT_FRAME_KIND, wire.encode_flow_control_credit(1))],
         [(wire.ACCEPT_FRAME_KIND, b"")],
         [
             (wire.DATA_FRAME_KIND, FRAME_HEADER_STRUCT.pack(1 << 27, 1, 1)),
@@ -285,14 +289,14 @@ def test_violation_ends_only_its_channel(frames: list[tuple[int, bytes]]) -> Non
 @pytest.mark.parametrize("seed", range(10))
 def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
     random, request = Random(seed), bytearray()
-    append_message_frame(request, REQUEST, 1, append(1))
+    append_message_frame(request, REQUEST_FRAME_KIND, 1, append(1))
     opening = wire.encode_open_request(wire.OpenChannelRequest("primary:a", "x", "weur"))
     payloads = (
         b"",
         bytes(request),
         bytes(request[:20]),
         opening,
-        wire.encode_credit(0),
+        wire.encode_flow_control_credit(0),
         random.randbytes(30),
     )
 

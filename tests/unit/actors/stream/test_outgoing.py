@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on, until
 
-from raylite.actors.core.messages import InspectLog
-from raylite.actors.stream.codec import REQUEST, FrameParser, WireMessage
+from raylite.actors.core.messages import LogStatusRequest
+from raylite.actors.stream.codec import REQUEST_FRAME_KIND, FrameParser, WireMessage
 from raylite.actors.stream.connection import Connection, SendBuffer, WriteBatcher
 from raylite.actors.stream.handshake import Identity
 from raylite.actors.stream.server import Server, connect
@@ -65,7 +65,7 @@ def test_all_that_is_queued_in_one_turn_is_one_write(run: Run) -> None:
         transport = Written()
         outgoing = made(transport)
         for number in range(1, 51):
-            outgoing.queue_frame(REQUEST, number, append(number), is_request=True)
+            outgoing.queue_frame(REQUEST_FRAME_KIND, number, append(number), is_request=True)
         assert transport.writes == []
         assert outgoing.last_sent_request_number == 0
         assert outgoing.unsent_bytes > 50 * 13
@@ -74,7 +74,7 @@ def test_all_that_is_queued_in_one_turn_is_one_write(run: Run) -> None:
         assert transport.numbers() == list(range(1, 51))
         assert outgoing.last_sent_request_number == 50
         assert outgoing.unsent_bytes == 0
-        outgoing.queue_frame(REQUEST, 51, append(51), is_request=True)
+        outgoing.queue_frame(REQUEST_FRAME_KIND, 51, append(51), is_request=True)
         await turn()
         assert len(transport.writes) == 2
 
@@ -96,7 +96,7 @@ def test_a_connection_that_cannot_write_keeps_no_other_from_it(run: Run) -> None
         write_batcher, transports = WriteBatcher(loop), [Written(), Broken(), Written()]
         outgoing = [SendBuffer(loop, transport, write_batcher) for transport in transports]
         for one in outgoing:
-            one.queue_frame(REQUEST, 1, append(1), is_request=True)
+            one.queue_frame(REQUEST_FRAME_KIND, 1, append(1), is_request=True)
         await turn()
         await turn()
         assert [transport.numbers() for transport in transports] == [[1], [], [1]]
@@ -109,7 +109,7 @@ def test_much_in_one_turn_does_not_gather(run: Run) -> None:
         transport = Written()
         outgoing = made(transport)
         for number in range(1, 9):
-            outgoing.queue_frame(REQUEST, number, append(number, 1 << 19), is_request=True)
+            outgoing.queue_frame(REQUEST_FRAME_KIND, number, append(number, 1 << 19), is_request=True)
             assert outgoing.unsent_bytes <= limits.SOCKET_WRITE_BUFFER_BYTES
         await turn()
         assert transport.numbers() == list(range(1, 9))
@@ -123,10 +123,10 @@ def test_a_message_that_is_too_large_leaves_no_byte_behind(monkeypatch: pytest.M
     async def body() -> None:
         transport = Written()
         outgoing = made(transport)
-        outgoing.queue_frame(REQUEST, 1, append(1), is_request=True)
+        outgoing.queue_frame(REQUEST_FRAME_KIND, 1, append(1), is_request=True)
         with pytest.raises(LimitExceeded):
-            outgoing.queue_frame(REQUEST, 2, append(2, 5000), is_request=True)
-        outgoing.queue_frame(REQUEST, 3, append(3), is_request=True)
+            outgoing.queue_frame(REQUEST_FRAME_KIND, 2, append(2, 5000), is_request=True)
+        outgoing.queue_frame(REQUEST_FRAME_KIND, 3, append(3), is_request=True)
         await turn()
         assert transport.numbers() == [1, 3]
 
@@ -140,7 +140,7 @@ def test_a_delay_keeps_order_and_holds_each_write_as_long(run: Run) -> None:
         queued: list[float] = []
         for number in range(1, 31):
             queued.append(time.monotonic())
-            outgoing.queue_frame(REQUEST, number, append(number), is_request=True)
+            outgoing.queue_frame(REQUEST_FRAME_KIND, number, append(number), is_request=True)
             await after(0.002)
         assert outgoing.unsent_bytes > 0
         assert outgoing.last_sent_request_number < 30
@@ -159,9 +159,9 @@ def test_what_is_delayed_is_lost_when_it_stops() -> None:
     async def body() -> None:
         transport = Written()
         outgoing = made(transport, 0.01)
-        outgoing.queue_frame(REQUEST, 1, append(1), is_request=True)
+        outgoing.queue_frame(REQUEST_FRAME_KIND, 1, append(1), is_request=True)
         await turn()
-        outgoing.queue_frame(REQUEST, 2, append(2), is_request=True)
+        outgoing.queue_frame(REQUEST_FRAME_KIND, 2, append(2), is_request=True)
         outgoing.discard_frames()
         await after(0.03)
         assert transport.writes == []
@@ -190,7 +190,7 @@ def test_distant_regions_are_a_round_trip_apart_and_near_ones_are_not(run: Run) 
             replies: list[object] = []
             for number in range(100):
                 connection.send_with_callback(append(number), replies.append)
-            assert await connection.call(InspectLog("db")) == InspectLog("db")
+            assert await connection.call(LogStatusRequest("db")) == LogStatusRequest("db")
             assert replies == [append(number) for number in range(100)]
             assert time.monotonic() - begin < 100 * 0.04
             await connection.stop()
@@ -203,7 +203,7 @@ def test_a_request_that_is_still_on_its_delayed_way_has_not_left(run: Run) -> No
     async def body() -> None:
         server = await Server.start(Identity("follower:1", "enam", KEY), echo, "127.0.0.1")
         connection = await connect(Identity("p", "weur", KEY), server.endpoint, echo, distance=far)
-        call = asyncio.ensure_future(connection.call(InspectLog("db")))
+        call = asyncio.ensure_future(connection.call(LogStatusRequest("db")))
         await turn()
         connection.close()
         with pytest.raises(Unreachable):

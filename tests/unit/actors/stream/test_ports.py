@@ -14,7 +14,7 @@ from raylite.actors.stream.server import Server, connect
 from raylite.policies.config import check_setting
 from raylite.policies.errors import ParameterError, Unreachable
 from raylite.policies.port_range import parse_port_range
-from raylite.router.cli.lifecycle.settings import parse_overrides
+from raylite.router.cli.lifecycle.settings import parse_setting_overrides
 
 HOST = "127.0.0.1"
 
@@ -26,7 +26,7 @@ def ignore(*_):
 def test_range_is_inclusive():
     assert parse_port_range("any") is None
     assert parse_port_range("1024-65535") == range(1024, 65536)
-    assert parse_overrides(["actor_ports=9000-9007"]) == {"actor_ports": "9000-9007"}
+    assert parse_setting_overrides(["actor_ports=9000-9007"]) == {"actor_ports": "9000-9007"}
 
 
 @pytest.mark.parametrize(

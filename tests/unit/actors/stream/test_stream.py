@@ -12,11 +12,11 @@ from functools import partial
 import pytest
 from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, PLACE, Run, append, run_on, until
 
-from raylite.actors.core.messages import Append, Appended, InspectLog, Joined
+from raylite.actors.core.messages import AppendReply, AppendRequest, CreateLogReply, LogStatusRequest
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import Machine
 from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection, CrashCallback, RequestHandler
+from raylite.actors.stream.connection import Connection, RequestHandler, UnexpectedErrorCallback
 from raylite.actors.stream.handshake import Endpoint, Identity, derive_auth_key
 from raylite.actors.stream.server import RegionDelayFunction, Server, connect, report_crash_to_event_loop
 from raylite.policies import limits
@@ -41,12 +41,12 @@ def run(request: pytest.FixtureRequest) -> Run:
 
 
 def number(message: WireMessage) -> int:
-    assert isinstance(message, Append)
-    return message.number
+    assert isinstance(message, AppendRequest)
+    return message.message_number
 
 
 def agree(_connection: Connection, message: WireMessage) -> WireMessage:
-    return Appended("db", number(message), 1, PLACE)
+    return AppendReply("db", number(message), 1, PLACE)
 
 
 def refuse(_connection: Connection, message: WireMessage) -> WireMessage:
@@ -58,7 +58,7 @@ async def pair(
     handler: RequestHandler,
     asked: RequestHandler = refuse,
     *,
-    on_crash: CrashCallback = report_crash_to_event_loop,
+    on_crash: UnexpectedErrorCallback = report_crash_to_event_loop,
     distance: RegionDelayFunction | None = None,
 ) -> AsyncGenerator[tuple[Connection, Server]]:
     server = await Server.start(LISTENER, handler, "127.0.0.1", on_crash=on_crash, distance=distance)
@@ -80,7 +80,7 @@ async def accepted(server: Server) -> Connection:
 def test_a_call_returns_the_handlers_reply(run: Run) -> None:
     async def body() -> None:
         async with pair(agree) as (connection, server):
-            assert await connection.call(append(7)) == Appended("db", 7, 1, PLACE)
+            assert await connection.call(append(7)) == AppendReply("db", 7, 1, PLACE)
             assert connection.peer.actor_name == server.endpoint.actor == "follower:1"
             assert (await accepted(server)).peer.process_id == DIALLER.process_id
 
@@ -89,10 +89,13 @@ def test_a_call_returns_the_handlers_reply(run: Run) -> None:
 
 def test_either_side_may_ask_on_one_connection(run: Run) -> None:
     async def body() -> None:
-        async with pair(agree, lambda _, message: Joined("db", f"{number(message)}")) as (connection, server):
+        async with pair(agree, lambda _, message: CreateLogReply("db", f"{number(message)}")) as (
+            connection,
+            server,
+        ):
             other = await accepted(server)
             replies = await asyncio.gather(*(side.call(append(1)) for side in (connection, other)))
-            assert replies == [Appended("db", 1, 1, PLACE), Joined("db", "1")]
+            assert replies == [AppendReply("db", 1, 1, PLACE), CreateLogReply("db", "1")]
 
     run(body)
 
@@ -113,9 +116,9 @@ def test_requests_arrive_in_order_and_replies_leave_when_they_are_ready(run: Run
             await until(lambda: len(taken) == 500)
             assert [index for index, _ in taken] == list(range(500))
             for index, future in reversed(taken):
-                future.set_result(Joined("db", str(index)))
+                future.set_result(CreateLogReply("db", str(index)))
             await until(lambda: len(replied) == 500)
-            assert replied == [Joined("db", str(index)) for index in reversed(range(500))]
+            assert replied == [CreateLogReply("db", str(index)) for index in reversed(range(500))]
 
     run(body)
 
@@ -140,7 +143,7 @@ def test_a_large_message_arrives_whole_between_small_ones(run: Run) -> None:
         sizes: list[int] = []
 
         def handler(_connection: Connection, message: WireMessage) -> WireMessage:
-            assert isinstance(message, Append)
+            assert isinstance(message, AppendRequest)
             sizes.append(sum(map(len, message.chunks)))
             return message
 
@@ -246,7 +249,10 @@ def test_a_callbacks_bug_ends_the_connection_and_is_reported(run: Run) -> None:
 def test_a_reply_that_cannot_be_encoded_is_a_bug(run: Run) -> None:
     async def body() -> None:
         crashes: list[BaseException] = []
-        async with pair(lambda _, message: InspectLog("\ud800"), on_crash=crashes.append) as (connection, _):
+        async with pair(lambda _, message: LogStatusRequest("\ud800"), on_crash=crashes.append) as (
+            connection,
+            _,
+        ):
             with pytest.raises(NoReply):
                 await connection.call(append(1))
             assert [type(crash) for crash in crashes] == [UnicodeEncodeError]

@@ -21,7 +21,7 @@ from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.query import Mode, Query, Statement
 
@@ -39,7 +39,7 @@ class Copy:
         self.directory = DatabaseDirectory.create_and_lock(path, 0)
         self.generation = DatabaseFileGeneration.take_over_previous_file(self.directory, DATABASE)
         self.made: list[NewlyWrittenChunk] = []
-        self.writer = LogEntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
+        self.writer = LogEntryWriter(1, empty_log_bookmark(DATABASE), 0, lambda: 1)
         self.file = PrimaryDatabaseFile(
             self.generation, self.writer, self._take, extensions=WRITE_CONNECTION_EXTENSIONS
         )
@@ -50,7 +50,7 @@ class Copy:
     def write(self, sql: str = "INSERT INTO t VALUES (randomblob(9000))") -> Bookmark:
         ran = self.file.run_query(asked(sql), 5.0)
         assert ran.execution_result.error is None
-        return ran.position
+        return ran.newest_seen_log_position
 
     def close(self) -> None:
         self.file.close()
@@ -87,7 +87,7 @@ def test_no_page_reaches_the_file_while_an_entry_is_not_committed(copy: Copy) ->
     size = copy.file.checkpoint(committed)
     assert size > 0
     assert copy.image == EMPTY_DATABASE_FILE_CONTENT
-    assert copy.record() == (initial_bookmark(DATABASE), None)
+    assert copy.record() == (empty_log_bookmark(DATABASE), None)
 
 
 def test_another_entry_of_the_same_sequence_is_no_confirmation(copy: Copy) -> None:

@@ -26,7 +26,7 @@ from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMeta
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Mode, Query, Statement
 
 DATABASE = "d0c"
@@ -100,13 +100,13 @@ class Life:
     def __init__(self, path: Path) -> None:
         self._path = path
         self.left: list[Left] = []
-        self.entries: list[Entry] = [Entry(initial_bookmark(DATABASE), (), EMPTY_DATABASE_FILE_CONTENT)]
-        self.committed = initial_bookmark(DATABASE)
+        self.entries: list[Entry] = [Entry(empty_log_bookmark(DATABASE), (), EMPTY_DATABASE_FILE_CONTENT)]
+        self.committed = empty_log_bookmark(DATABASE)
         self._directory = _Directory.create_and_lock(path / "primary", 0)
         generation = DatabaseFileGeneration.take_over_previous_file(self._directory, DATABASE)
         self._directory.cut = self.cut
         self._open: list[bytes] = []
-        self._writer = LogEntryWriter(1, initial_bookmark(DATABASE), 0, lambda: 1)
+        self._writer = LogEntryWriter(1, empty_log_bookmark(DATABASE), 0, lambda: 1)
         self.file = PrimaryDatabaseFile(
             generation, self._writer, self._take, extensions=WRITE_CONNECTION_EXTENSIONS
         )

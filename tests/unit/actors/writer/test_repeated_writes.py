@@ -17,9 +17,9 @@ from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
-from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
+from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, KeyForgotten, OutcomeNotKept, StatementError, StorageFull
 from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Mode, Query, Statement, Value
 
@@ -34,7 +34,7 @@ class Primary:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.encoded: list[bytes] = []
-        self.tail = initial_bookmark(DATABASE)
+        self.tail = empty_log_bookmark(DATABASE)
         self.start()
 
     def start(self) -> None:
@@ -97,7 +97,7 @@ def test_a_write_that_comes_again_has_its_first_outcome(primary: Primary, sql: t
     again = primary.run(*sql, repeated=True)
     assert again.execution_result == first.execution_result
     assert first.execution_result.results[0].rows == [(14,)]
-    assert (again.position, again.created_log_entry) == (first.position, True)
+    assert (again.newest_seen_log_position, again.created_log_entry) == (first.newest_seen_log_position, True)
     assert primary.count() == 1
 
 
@@ -157,13 +157,16 @@ def test_an_attempt_runs_only_if_nothing_behind_what_was_seen_is_forgotten(
     assert isinstance(ran.execution_result.error, KeyForgotten)
     assert not ran.created_log_entry
     assert (
-        primary.run("INSERT INTO t VALUES (9)", key=OTHER, since=ran.position).execution_result.error is None
+        primary.run(
+            "INSERT INTO t VALUES (9)", key=OTHER, since=ran.newest_seen_log_position
+        ).execution_result.error
+        is None
     )
     assert primary.count() == 5
 
 
 @pytest.mark.parametrize(
-    "since", ["", "no bookmark", str(msgspec.structs.replace(initial_bookmark("x"), sequence=99))]
+    "since", ["", "no bookmark", str(msgspec.structs.replace(empty_log_bookmark("x"), sequence=99))]
 )
 def test_what_is_no_place_of_this_log_counts_as_nothing_seen(primary: Primary, since: str) -> None:
     primary.file.checkpoint(primary.tail)
@@ -233,7 +236,7 @@ def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary
     ]
     ran = primary.file.commit_group([*queries, primary.query("SELECT 1", key=OTHER)], 5.0)
     assert len(primary.encoded) == before + 1
-    assert {one.position for one in ran} == {primary.tail}
+    assert {one.newest_seen_log_position for one in ran} == {primary.tail}
     assert [one.created_log_entry for one in ran] == [True] * 9 + [False]
     for _ in range(2):
         for query, first in zip(queries, ran, strict=False):
@@ -279,12 +282,12 @@ def test_a_large_transaction_is_one_write_with_one_key(primary: Primary) -> None
 
 def test_an_outcome_has_every_kind_of_value_and_error() -> None:
     failed = ExecutionResult([], True, StatementError("near FRM: syntax error", 1, 7))
-    found = decode_outcome(encode_outcome(failed))
+    found = decode_write_outcome(encode_write_outcome(failed))
     assert found.error is not None
     assert found.error.args == ("near FRM: syntax error", 1, 7)
-    for damaged in (b"", b"\xc1", encode_outcome(failed)[:-1]):
+    for damaged in (b"", b"\xc1", encode_write_outcome(failed)[:-1]):
         with pytest.raises(Corrupt):
-            decode_outcome(damaged)
+            decode_write_outcome(damaged)
 
 
 def test_a_restored_file_begins_with_the_keys_that_it_was_given(primary: Primary, tmp_path: Path) -> None:
@@ -293,5 +296,5 @@ def test_a_restored_file_begins_with_the_keys_that_it_was_given(primary: Primary
     shutil.copytree(primary.path, tmp_path / "other")
     other = DatabaseDirectory.create_and_lock(tmp_path / "other", 0)
     assert other.read_idempotency_keys(primary.tail).find_write_result(KEY) is not None
-    assert other.read_idempotency_keys(initial_bookmark(DATABASE)).find_write_result(KEY) is None
+    assert other.read_idempotency_keys(empty_log_bookmark(DATABASE)).find_write_result(KEY) is None
     other.unlock()

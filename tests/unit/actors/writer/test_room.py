@@ -17,18 +17,18 @@ from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import AdoptedLog
+from raylite.actors.core.takeover import LogChosenAtTakeover
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, initial_bookmark
+from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import OutcomeUnknown, StorageFull
-from raylite.policies.limits import HEARTBEAT_SECONDS
+from raylite.policies.limits import LEADER_HEARTBEAT_INTERVAL_SECONDS
 from raylite.policies.quorum import Member, Members
 
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"i{n}") for n in range(5)))
 PEERS = [follower_peer_id(one) for one in MEMBERS.current]
-ORIGIN = initial_bookmark("db")
-ADOPTED = AdoptedLog(3, ORIGIN, ORIGIN, MEMBERS.current[0], MEMBERS, (), 0)
+ORIGIN = empty_log_bookmark("db")
+ADOPTED = LogChosenAtTakeover(3, ORIGIN, ORIGIN, MEMBERS.current[0], MEMBERS, (), 0)
 
 
 class Reign:
@@ -57,7 +57,7 @@ class Reign:
 
     def answer(self, peer: str, *, has_space: bool = True) -> None:
         ship = self.sent[peer]
-        reply = m.Appended("db", ship.message_number, 3, ship.end_position, True, has_space)
+        reply = m.AppendReply("db", ship.message_number, 3, ship.end_position, True, has_space)
         self.take(self.leader.on_reply(peer, reply, self.now))
 
     def fill(self, peer: str) -> None:
@@ -68,18 +68,18 @@ class Reign:
         reply = m.LogMismatch("db", self.sent[peer].message_number, 3, tail, self.leader.commit_position)
         self.take(self.leader.on_reply(peer, reply, self.now))
 
-    def pass_time(self, seconds: float = HEARTBEAT_SECONDS + 0.01) -> None:
+    def pass_time(self, seconds: float = LEADER_HEARTBEAT_INTERVAL_SECONDS + 0.01) -> None:
         self.now += seconds
         self.take(self.leader.tick(self.now))
 
 
 def test_a_follower_says_in_each_answer_whether_it_has_room() -> None:
     log = FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, MEMBERS)), started=0.0)
-    heartbeat = m.Append("db", "i0", 1, 1, "dir", ORIGIN, [], ORIGIN, ORIGIN)
+    heartbeat = m.AppendRequest("db", "i0", 1, 1, "dir", ORIGIN, [], ORIGIN, ORIGIN)
     for has_space in (True, False):
         log.has_disk_space = has_space
         (answer,) = [one.message for one in log.receive(heartbeat, None, 10.0) if isinstance(one, SendReply)]
-        assert isinstance(answer, m.Appended)
+        assert isinstance(answer, m.AppendReply)
         assert answer.has_space is has_space
 
 
@@ -102,12 +102,12 @@ def test_a_follower_with_little_room_is_still_sent_what_is_under_way() -> None:
     reign.pass_time()
     reign.answer(PEERS[0], has_space=False)
     reign.write()
-    assert reign.sent[PEERS[0]].end_chunk_ordinal == reign.leader.chunk_window.end_ordinal
+    assert reign.sent[PEERS[0]].end_chunk_ordinal == reign.leader.chunk_window.end_chunk_ordinal
 
 
 def test_a_full_follower_gets_heartbeats_alone_until_it_has_room_and_then_all_that_it_missed() -> None:
     reign = Reign()
-    held = reign.leader.chunk_window.position_before_chunk(reign.leader.chunk_window.end_ordinal)
+    held = reign.leader.chunk_window.position_before_chunk(reign.leader.chunk_window.end_chunk_ordinal)
     reign.write()
     reign.fill(PEERS[0])
     reign.mismatch(PEERS[0], held)
@@ -122,7 +122,7 @@ def test_a_full_follower_gets_heartbeats_alone_until_it_has_room_and_then_all_th
     reign.answer(PEERS[0])
     last = reign.sent[PEERS[0]]
     assert last.previous_position == held
-    assert last.end_chunk_ordinal == reign.leader.chunk_window.end_ordinal
+    assert last.end_chunk_ordinal == reign.leader.chunk_window.end_chunk_ordinal
 
 
 @pytest.mark.timeout(20)
@@ -228,7 +228,7 @@ def test_a_response_waits_no_longer_than_its_caller() -> None:
     reign = Reign()
     queries = QueryGate("shop", reign.leader, LogHistory(ORIGIN))
     reign.write()
-    mark = reign.leader.chunk_window.position_before_chunk(reign.leader.chunk_window.end_ordinal)
+    mark = reign.leader.chunk_window.position_before_chunk(reign.leader.chunk_window.end_chunk_ordinal)
     assert not queries.on_query_finished(
         ResponseAwaitingCommit("token", mark, True, reign.now + 1, reign.now), reign.now
     )

@@ -102,16 +102,16 @@ def test_page_1_is_in_the_wal_or_the_file_also_when_a_rolled_back_transaction_be
     tmp_path: Path,
 ) -> None:
     primary = Primary(tmp_path, cache_pages=3)
-    assert primary.reader.first_page() is None
+    assert primary.reader.committed_page_one() is None
     primary.run("CREATE TABLE t (x)")
     primary.run("INSERT INTO t VALUES (1)")
-    first = primary.reader.first_page()
+    first = primary.reader.committed_page_one()
     primary.checkpoint()
     assert first == primary.path.read_bytes()[:PAGE_SIZE]
     primary.connection.execute("BEGIN; INSERT INTO t VALUES (randomblob(60000)); ROLLBACK")
-    assert primary.reader.first_page() is None, "its frame has been written over"
+    assert primary.reader.committed_page_one() is None, "its frame has been written over"
     primary.run("CREATE TABLE u (x)")
-    assert primary.reader.first_page() not in (None, first)
+    assert primary.reader.committed_page_one() not in (None, first)
     primary.close()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raylite.policies.errors import InvalidName
-from raylite.policies.placement.draining import NodeIdentifiers, find_node, has_usable_node_after_drain
+from raylite.policies.placement.draining import NodeIdentifiers, has_usable_node_after_drain, resolve_node_id
 from raylite.policies.system import Node
 
 NODES = [
@@ -29,7 +29,7 @@ NODES = [
     ],
 )
 def test_node_is_found_by_id_prefix_address_or_host_name(text, node):
-    assert find_node(text, NODES) == node
+    assert resolve_node_id(text, NODES) == node
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_node_is_found_by_id_prefix_address_or_host_name(text, node):
 )
 def test_unknown_or_ambiguous_node_is_refused(text, reason):
     with pytest.raises(InvalidName, match=reason):
-        find_node(text, NODES)
+        resolve_node_id(text, NODES)
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_unknown_or_ambiguous_node_is_refused(text, reason):
     [
         (Node("b", "r"), True),
         (Node("b", "r", draining=True), False),
-        (Node("b", "r", storage_label=False), False),
+        (Node("b", "r", storage_opt_in_label=False), False),
     ],
 )
 @pytest.mark.parametrize("held", [("a",), ("a", "b")])
@@ -56,5 +56,5 @@ def test_other_node_must_be_one_that_raylite_may_use(other, is_enough, held):
 
 def test_unlabelled_node_is_no_substitute_for_the_last_labelled_one():
     assert not has_usable_node_after_drain(
-        [Node("a", "r", storage_label=True), Node("b", "r")], ("a",), ("a",)
+        [Node("a", "r", storage_opt_in_label=True), Node("b", "r")], ("a",), ("a",)
     )

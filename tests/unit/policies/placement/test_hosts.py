@@ -6,8 +6,8 @@ from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.config import Config
 from raylite.policies.placement import promotion
 from raylite.policies.placement.hosts import (
-    HostLoad,
-    choose_host,
+    HostActorOccupancy,
+    choose_host_actor,
     choose_host_for_waking_database,
     choose_node_for_host_actor,
     effective_placement_mode,
@@ -25,17 +25,25 @@ def test_own_placement_overrides_the_systems(own, system, expected):
 
 def test_further_host_starts_ahead_for_primaries_only():
     assert needs_another_host_actor([], for_primary=False)
-    assert not needs_another_host_actor([HostLoad("a", "n", 63, 1000)], for_primary=True)
-    assert needs_another_host_actor([HostLoad("a", "n", 64, 1000)], for_primary=True)
-    assert not needs_another_host_actor([HostLoad("a", "n", 999, 1000)], for_primary=False)
+    assert not needs_another_host_actor([HostActorOccupancy("a", "n", 63, 1000)], for_primary=True)
+    assert needs_another_host_actor([HostActorOccupancy("a", "n", 64, 1000)], for_primary=True)
+    assert not needs_another_host_actor([HostActorOccupancy("a", "n", 999, 1000)], for_primary=False)
     assert not needs_another_host_actor(
-        [HostLoad("a", "n", 64, 1000), HostLoad("starting", "n", 0, 0)], for_primary=True
+        [HostActorOccupancy("a", "n", 64, 1000), HostActorOccupancy("starting", "n", 0, 0)], for_primary=True
     )
 
 
 def test_hosts_and_guests_spread():
-    hosts = [HostLoad("a", "1", 5, 8), HostLoad("b", "2", 3, 8), HostLoad("c", "1", 1, 1)]
-    assert (choose_host(hosts), choose_host(hosts, "1"), choose_host(hosts[2:])) == ("b", "a", "")
+    hosts = [
+        HostActorOccupancy("a", "1", 5, 8),
+        HostActorOccupancy("b", "2", 3, 8),
+        HostActorOccupancy("c", "1", 1, 1),
+    ]
+    assert (choose_host_actor(hosts), choose_host_actor(hosts, "1"), choose_host_actor(hosts[2:])) == (
+        "b",
+        "a",
+        "",
+    )
     assert (
         choose_node_for_host_actor(hosts, ["1", "2"], 2),
         choose_node_for_host_actor(hosts, ["1", "2"], 1),
@@ -47,7 +55,7 @@ def test_hosts_and_guests_spread():
 
 @pytest.mark.parametrize(("guests", "expected"), [(110, "old"), (111, "new")])
 def test_wake_prefers_the_last_node_unless_it_is_much_fuller(guests, expected):
-    hosts = [HostLoad("old", "1", guests, 800), HostLoad("new", "2", 10, 800)]
+    hosts = [HostActorOccupancy("old", "1", guests, 800), HostActorOccupancy("new", "2", 10, 800)]
     assert choose_host_for_waking_database(hosts, "1") == expected
 
 
@@ -56,7 +64,7 @@ def test_only_sustained_load_makes_a_candidate(rate, step, expected):
     busy = promotion.BusyDatabaseTracker()
     for now in range(0, 41, step):
         busy.record_query_rates([("primary:a", rate)], now)
-    assert [name for name, _ in busy.candidates_for_dedicated_actors(40)] == expected
+    assert [name for name, _ in busy.persistently_busy_databases(40)] == expected
 
 
 def test_only_a_much_less_busy_database_is_displaced():

@@ -12,8 +12,8 @@ from raylite.policies.placement.followers import (
     choose_followers,
     followers_sharing_nodes,
 )
-from raylite.policies.placement.hosts import HostLoad, choose_node_for_host_actor
-from raylite.policies.placement.node_report import describe_nodes
+from raylite.policies.placement.hosts import HostActorOccupancy, choose_node_for_host_actor
+from raylite.policies.placement.node_report import build_node_report
 from raylite.policies.placement.storage_nodes import (
     MAX_FOLLOWER_SPREAD_REQUEST,
     ExtraFollowerNodeRequest,
@@ -21,15 +21,15 @@ from raylite.policies.placement.storage_nodes import (
     nodes_eligible_for_followers,
     nodes_for_new_followers,
     nodes_for_non_follower_actors,
-    updated_storage_node_goal,
+    recompute_follower_node_count_target,
 )
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
     REGION_OF_UNLABELLED_NODES,
     FollowerLocation,
+    FollowerNodeCountTarget,
     Node,
     NodeSuitability,
-    StorageNodeGoal,
 )
 from raylite.router.cli.status.node_lines import format_node_report
 
@@ -47,7 +47,7 @@ def ids(nodes):
 
 
 HEAD, SPOT, GPU = node("head", head=True), node("spot", spot=True), node("gpu", gpu=True)
-EXCLUDED, DRAINING = node("excluded", storage_label=False), node("draining", draining=True)
+EXCLUDED, DRAINING = node("excluded", storage_opt_in_label=False), node("draining", draining=True)
 
 
 @pytest.mark.parametrize(
@@ -58,8 +58,8 @@ EXCLUDED, DRAINING = node("excluded", storage_label=False), node("draining", dra
         ([SPOT, EXCLUDED, DRAINING], ["spot"]),
         ([EXCLUDED, DRAINING], []),
         ([node("head", head=True, gpu=True), node("a")], ["head", "a"]),
-        ([HEAD, node("a", storage_label=True, spot=True)], ["a"]),
-        ([HEAD, node("a", storage_label=True, draining=True)], []),
+        ([HEAD, node("a", storage_opt_in_label=True, spot=True)], ["a"]),
+        ([HEAD, node("a", storage_opt_in_label=True, draining=True)], []),
     ],
 )
 def test_usable_nodes_are_the_labelled_ones_or_the_best_kind(nodes, usable):
@@ -67,8 +67,11 @@ def test_usable_nodes_are_the_labelled_ones_or_the_best_kind(nodes, usable):
 
 
 def test_every_labelled_node_is_taken_up_to_the_limit():
-    assert len(nodes_for_new_followers([HEAD, *workers(7, storage_label=True)], ())) == 7
-    assert len(nodes_for_new_followers(workers(FOLLOWER_NODES + 1, storage_label=True), ())) == FOLLOWER_NODES
+    assert len(nodes_for_new_followers([HEAD, *workers(7, storage_opt_in_label=True)], ())) == 7
+    assert (
+        len(nodes_for_new_followers(workers(FOLLOWER_NODES + 1, storage_opt_in_label=True), ()))
+        == FOLLOWER_NODES
+    )
 
 
 def test_head_is_left_out_only_if_that_costs_nothing():
@@ -99,7 +102,7 @@ def test_five_nodes_are_spread_over_zones_and_every_region_gets_one():
     spread = [node(f"{region}{number}", region) for region in "abcdefg" for number in range(2)]
     taken = nodes_for_new_followers(spread, (), growth=MAX_FOLLOWER_SPREAD_REQUEST)
     assert [one.region for one in taken] == list("abcdefg")
-    assert updated_storage_node_goal(spread, ids(taken)).count == 7
+    assert recompute_follower_node_count_target(spread, ids(taken)).count == 7
 
 
 @pytest.mark.parametrize(
@@ -113,11 +116,14 @@ def test_five_nodes_are_spread_over_zones_and_every_region_gets_one():
         (node("new", "weur", spot=True), ExtraFollowerNodeRequest(wanted_regions=("weur",)), False),
         (node("new", autoscaled=True), MAX_FOLLOWER_SPREAD_REQUEST, True),
         (node("new", gpu=True), MAX_FOLLOWER_SPREAD_REQUEST, False),
-        (node("new", gpu=True, storage_label=True), ExtraFollowerNodeRequest(), True),
+        (node("new", gpu=True, storage_opt_in_label=True), ExtraFollowerNodeRequest(), True),
     ],
 )
 def test_one_node_cluster_takes_a_later_node_only_for_a_reason(newcomer, growth, is_taken):
-    assert bool(nodes_for_new_followers([HEAD, newcomer], {"head"}, StorageNodeGoal(1), growth)) is is_taken
+    assert (
+        bool(nodes_for_new_followers([HEAD, newcomer], {"head"}, FollowerNodeCountTarget(1), growth))
+        is is_taken
+    )
 
 
 def test_failing_followers_cannot_take_the_whole_cluster():
@@ -125,7 +131,10 @@ def test_failing_followers_cannot_take_the_whole_cluster():
     assert (
         len(
             nodes_for_new_followers(
-                nodes, ids(nodes[:5]), StorageNodeGoal(5), ExtraFollowerNodeRequest(wanted_node_count=20)
+                nodes,
+                ids(nodes[:5]),
+                FollowerNodeCountTarget(5),
+                ExtraFollowerNodeRequest(wanted_node_count=20),
             )
         )
         == 2
@@ -137,7 +146,7 @@ def test_actors_start_on_the_best_held_nodes_of_each_region():
     assert ids(nodes_for_non_follower_actors(nodes, ids(nodes[:-1]))) == ["head", "far"]
     assert ids(nodes_for_non_follower_actors(nodes, {"draining"})) == ["unheld"]
     assert ids(nodes_for_non_follower_actors([DRAINING, EXCLUDED], {"draining"})) == ["draining"]
-    assert nodes_for_non_follower_actors([HEAD], {"dead"}, labelled=True) == []
+    assert nodes_for_non_follower_actors([HEAD], {"dead"}, requires_storage_label=True) == []
 
 
 def test_choices_prefer_the_region_then_another_node_then_a_worker():
@@ -155,7 +164,7 @@ def test_choices_prefer_the_region_then_another_node_then_a_worker():
 
 
 def test_head_gets_a_host_when_the_workers_have_their_share():
-    hosts = [HostLoad(f"host:{number}", "b", 0, 1) for number in range(2)]
+    hosts = [HostActorOccupancy(f"host:{number}", "b", 0, 1) for number in range(2)]
     assert [choose_node_for_host_actor(hosts[:count], ["a", "b"], 2, "a") for count in range(3)] == [
         "b",
         "b",
@@ -176,7 +185,9 @@ def test_followers_on_spot_nodes_become_members_last():
 
 
 def report(nodes, storage, actors=None):
-    return describe_nodes(nodes, storage, actors or {}, updated_storage_node_goal(nodes, storage))
+    return build_node_report(
+        nodes, storage, actors or {}, recompute_follower_node_count_target(nodes, storage)
+    )
 
 
 def test_report_gives_a_reason_for_each_node_and_warns():
@@ -207,5 +218,5 @@ def test_report_explains_a_fallback_avoided_nodes_and_a_surplus():
     found = report(many, ids(many))
     assert [one.reason for one in found.held] == ["journal"] * 6 + ["region"]
     assert "holds 2 nodes more" in found.hints[0]
-    assert report([HEAD, node("a", storage_label=True)], {"a"}).held[0].reason == "label"
+    assert report([HEAD, node("a", storage_opt_in_label=True)], {"a"}).held[0].reason == "label"
     assert format_node_report(report([HEAD], {"head"})) == []

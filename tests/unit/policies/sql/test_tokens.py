@@ -10,11 +10,11 @@ from contextlib import closing
 import apsw
 import pytest
 
-from raylite.policies.sql.fingerprints import fingerprint, without_literals
+from raylite.policies.sql.fingerprints import fingerprint, replace_literals_with_placeholders
 from raylite.policies.sql.tokens import (
     TokenKind,
-    statement_end,
-    statement_keyword,
+    find_statement_end_offset,
+    statement_type_keyword,
     strip_trailing_comments,
     tokens,
     tokens_of_kinds,
@@ -51,7 +51,7 @@ def random_texts(seed: int, fragments: tuple[str, ...] = FRAGMENTS) -> Iterator[
 def test_statement_ends_where_sqlite_finds_it_complete(seed: int) -> None:
     for sql in random_texts(seed):
         ends = (end for end, character in enumerate(sql, 1) if character == ";" and apsw.complete(sql[:end]))
-        assert statement_end(sql) == next(ends, None), sql
+        assert find_statement_end_offset(sql) == next(ends, None), sql
 
 
 def test_shortcuts_agree_with_the_full_token_stream() -> None:
@@ -85,6 +85,11 @@ def test_fingerprint_ignores_only_literals() -> None:
 def test_repetitive_input_takes_linear_time(unit: str) -> None:
     started = time.process_time()
     for prefix in ("WITH ", "CREATE TRIGGER "):
-        for function in (statement_end, strip_trailing_comments, statement_keyword, without_literals):
+        for function in (
+            find_statement_end_offset,
+            strip_trailing_comments,
+            statement_type_keyword,
+            replace_literals_with_placeholders,
+        ):
             function(prefix + unit * 50_000)
     assert time.process_time() - started < 5

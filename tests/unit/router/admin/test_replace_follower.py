@@ -8,12 +8,12 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import nodes, ray_calls
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import SystemOverview
 from raylite.policies.system import FollowerLocation
-from raylite.router.admin.followers import rebalance, replace_follower
+from raylite.router.admin.followers import rebalance_followers_over_nodes, replace_follower
 
 
 def entry(name: str, *followers: int, asleep: bool = False) -> DatabaseEntry:
@@ -38,15 +38,15 @@ def calls(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> li
 
     async def call(actor: str, method: str, *arguments: object, seconds: float = 10.0) -> object:
         made.append((actor, method, *arguments))
-        if method == "page":
-            return DatabasePage(tuple(ENTRIES), len(ENTRIES))
+        if method == "list_database_page":
+            return PageOfDatabaseEntries(tuple(ENTRIES), len(ENTRIES))
         if method == "overview":
             return SystemOverview(("registry", "follower:0", "follower:1"), 1)
         if actor == ill:
             raise Unreachable(actor, "it is ill")
         return "" if "elsewhere" in actor else "follower:3"
 
-    monkeypatch.setattr(ray_calls.peers, "call", call)
+    monkeypatch.setattr(ray_calls.actor_client, "call", call)
     monkeypatch.setattr(
         nodes,
         "load_registry_start_args",
@@ -99,16 +99,16 @@ def test_rebalance_takes_nodes_and_waits_for_their_followers(monkeypatch):
         made.append((actor, method))
         answers = {
             "expand_followers_to_more_nodes": ["follower:5"],
-            "find_colocated_followers": {"_registry": ("follower:0",)},
+            "find_followers_sharing_nodes": {"_registry": ("follower:0",)},
         }
         return answers.get(method, "follower:5")
 
-    monkeypatch.setattr(ray_calls.peers, "call", call)
-    assert rebalance() == {"_registry": "follower:5"}
+    monkeypatch.setattr(ray_calls.actor_client, "call", call)
+    assert rebalance_followers_over_nodes() == {"_registry": "follower:5"}
     assert made[:3] == [
         ("registry", "expand_followers_to_more_nodes"),
         ("follower:5", "endpoint"),
-        ("registry", "find_colocated_followers"),
+        ("registry", "find_followers_sharing_nodes"),
     ]
 
 

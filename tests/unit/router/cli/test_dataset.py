@@ -13,8 +13,8 @@ def test_the_data_fits_its_schema() -> None:
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.execute("PRAGMA foreign_keys = ON")
         connection.executescript(dataset.DEMO_SCHEMA_SQL)
-        connection.executemany(dataset.INSERT_COUNTRY, dataset.countries())
-        connection.executemany(dataset.INSERT_CITY, dataset.cities())
+        connection.executemany(dataset.INSERT_COUNTRY_SQL, dataset.countries())
+        connection.executemany(dataset.INSERT_CITY_SQL, dataset.cities())
         counts = "SELECT (SELECT count(*) FROM countries), (SELECT count(*) FROM cities)"
         assert connection.execute(counts).fetchone() == (252, 5000)
         assert connection.execute("PRAGMA foreign_key_check").fetchall() == []

@@ -12,9 +12,9 @@ from raylite.actors.cluster import final_upload, gateways, nodes, ray_calls, sys
 from raylite.actors.cluster.final_upload import UploadOutcome
 from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
 from raylite.actors.ports.listing import DATABASES_PER_LISTING_PAGE, fetch_database_page
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.errors import Unreachable
-from raylite.policies.hosting import GuestMissing
+from raylite.policies.hosting import ActorNotHostedReply
 from raylite.policies.patterns import glob_for_names_containing, name_matches_glob
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, QueryInFlight, SystemOverview
@@ -48,7 +48,7 @@ class Cluster:
         answer = getattr(self, method)(actor, *arguments)
         return await answer if asyncio.iscoroutine(answer) else answer
 
-    def page(self, _, pattern, after, limit, offset, awake):
+    def list_database_page(self, _, pattern, after, limit, offset, awake):
         assert limit <= DATABASES_PER_LISTING_PAGE
         found = [
             one
@@ -57,7 +57,7 @@ class Cluster:
         ]
         entries = [one for one in found if one.name > after][offset : offset + limit]
         self.fetched += entries
-        return DatabasePage(tuple(entries), len(found))
+        return PageOfDatabaseEntries(tuple(entries), len(found))
 
     def overview(self, _):
         return SystemOverview(HOSTS, 1, TOTAL - AWAKE, hosted_database_count=AWAKE)
@@ -68,33 +68,33 @@ class Cluster:
             actor, "host", "enam", 1, "serving", databases=500, capacity=1000, problems=problems
         )
 
-    def queries(self, actor):
+    def list_running_queries(self, actor):
         return [QueryInFlight(0xAB, "primary:t-0001", "SELECT 1", 3.0)] if actor == HOSTS[1] else []
 
-    def cancel(self, actor, number):
+    def cancel_query(self, actor, number):
         pass
 
-    def flush(self, actor, *_):
+    def flush_to_cold_storage(self, actor, *_):
         self.uploaded.add(actor)
         return Members(())
 
-    quiesce = flush
+    quiesce = flush_to_cold_storage
 
     async def call_guest(self, host, actor, *_):
         if actor == self.moved:
-            return GuestMissing()
+            return ActorNotHostedReply()
         self.running[host] += 1
         self.peak = max(self.peak, self.running[host])
         await asyncio.sleep(0)
         self.running[host] -= 1
-        return self.flush(actor)
+        return self.flush_to_cold_storage(actor)
 
 
 @pytest.fixture
 def cluster(monkeypatch):
     made = Cluster()
     monkeypatch.setattr(ray_calls, "call", made.call)
-    monkeypatch.setattr(ray_calls, "call_process", made.call)
+    monkeypatch.setattr(ray_calls, "call_top_level_actor", made.call)
     monkeypatch.setattr(gateways, "list_gateway_names", lambda: asyncio.sleep(0, []))
     monkeypatch.setattr(nodes, "actor_locations", dict)
     monkeypatch.setattr(system, "running_system_settings", lambda: None)
@@ -103,7 +103,7 @@ def cluster(monkeypatch):
 
 def test_list_fetches_only_the_first_page(cluster):
     result = cli("list")
-    assert (cluster.calls, len(cluster.fetched)) == ([("registry", "page")], 101)
+    assert (cluster.calls, len(cluster.fetched)) == ([("registry", "list_database_page")], 101)
     assert result.stdout.splitlines()[2].split() == ["t-0001", "id1", "enam", "weur*", "host:enam:1"]
     assert "100 of 1,300 databases. For the next page, use --after t-0099" in result.stderr
 
@@ -149,7 +149,7 @@ def test_status_calls_hosts_and_no_guest(cluster):
 
 def test_query_of_a_guest_is_found_and_cancelled(cluster):
     assert json.loads(cli("cancel", "ab", "--json").stdout)[0]["actor"] == "primary:t-0001"
-    assert cluster.calls[-1] == ("primary:t-0001", "cancel")
+    assert cluster.calls[-1] == ("primary:t-0001", "cancel_query")
 
 
 def test_final_upload_is_bounded_and_skips_hibernating_databases(cluster):

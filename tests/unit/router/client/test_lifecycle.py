@@ -33,7 +33,7 @@ class FakeRay:
         self.addresses.append(address)
         self.name = "session"
 
-    def join(self, recorded):
+    def connect_to_recorded_cluster(self, recorded):
         self.token = recorded.token
         self.connect(recorded.address, {})
 
@@ -53,7 +53,7 @@ def ray(monkeypatch, tmp_path):
     monkeypatch.setattr(nodes, "connect", fake.connect)
     monkeypatch.setattr(nodes, "disconnect", fake.shutdown)
     monkeypatch.setattr(system, "RAY_NODE_ENVIRONMENT_VARIABLES", {})
-    monkeypatch.setattr(system, "join", fake.join)
+    monkeypatch.setattr(system, "connect_to_recorded_cluster", fake.connect_to_recorded_cluster)
     monkeypatch.setattr(system, "is_listening", lambda address: address == HEAD)
     monkeypatch.setattr(system, "running_system_settings", lambda: fake.settings)
     yield fake
@@ -80,7 +80,9 @@ def test_init_keeps_its_options_after_ray_shutdown(ray, tmp_path):
 def test_failed_reconnection_keeps_the_options_until_shutdown(ray, tmp_path, monkeypatch):
     raylite.init(HEAD, data_dir=tmp_path)
     ray.shutdown()
-    monkeypatch.setattr(backends.ray_backend(), "_start_local_ray_node", lambda: ray.connect("embedded", {}))
+    monkeypatch.setattr(
+        backends.load_ray_backend(), "_start_local_ray_node", lambda: ray.connect("embedded", {})
+    )
     with monkeypatch.context() as outage:
         outage.setattr(nodes, "connect", Mock(side_effect=ConnectionError))
         with pytest.raises(raylite.Unreachable):

@@ -30,7 +30,9 @@ def test_a_system_that_cannot_be_joined_leaves_nothing_behind(monkeypatch: pytes
 
 def test_a_region_that_there_is_not_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        lifecycle, "settings", lambda: Settings("system", "", b"", Regions(), virtual=("enam", "weur"))
+        lifecycle,
+        "settings",
+        lambda: Settings("system", "", b"", Regions(), simulated_region_names=("enam", "weur")),
     )
     with pytest.raises(InvalidName, match="the available regions are: enam, weur"):
         asyncio.run(api.connect_async("shop", region="mars"))

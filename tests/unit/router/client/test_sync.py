@@ -263,7 +263,7 @@ def test_runtimes_of_ended_event_loops_are_released() -> None:
     settings = Settings("system", "data", b"key", Regions())
 
     async def open_without_tasks() -> None:
-        await (await process.runtime_for_running_loop(settings)).routing_watcher.close()
+        await (await process.runtime_for_running_loop(settings)).routing_table_watcher.close()
 
     loop = asyncio.new_event_loop()
     loop.run_until_complete(open_without_tasks())

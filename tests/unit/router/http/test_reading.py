@@ -15,7 +15,7 @@ from raylite.policies.errors import NoReply, OutcomeUnknown, StorageFull
 from raylite.policies.query import Statement
 from raylite.router.http.ports import TargetDatabase
 from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect
-from raylite.router.http.request_session import RequestSession
+from raylite.router.http.request_session import HttpRequestDatabaseSession
 from raylite.router.http.requests import StatementGroup
 
 
@@ -64,10 +64,10 @@ def test_the_request_after_a_write_of_unknown_outcome_asks_the_primary() -> None
         world = World()
         target = TargetDatabase(world.router(), DATABASE)
         world.on(PRIMARY, NoReply("it", "the connection ended"), StorageFull("/data", "no space left"))
-        first = RequestSession(target, "first-unconstrained")
+        first = HttpRequestDatabaseSession(target, "first-unconstrained")
         with pytest.raises(OutcomeUnknown):
             await first.run([StatementGroup((Statement(WRITE),))])
-        await RequestSession(target, first.bookmark).run([StatementGroup((Statement(READ),))])
+        await HttpRequestDatabaseSession(target, first.bookmark).run([StatementGroup((Statement(READ),))])
         assert world.actors == [PRIMARY, PRIMARY, PRIMARY]
 
     run(case())

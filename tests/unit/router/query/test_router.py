@@ -56,18 +56,18 @@ from raylite.policies.query import (
     Statement,
     error_from_failure,
 )
-from raylite.router.query.ports import Reply
+from raylite.router.query.ports import QueryReply
 from raylite.router.query.router import Router
-from raylite.router.query.write import WritePermit
+from raylite.router.query.write import RevocableWritePermit
 
 GONE = Unreachable("it", "no such actor")
 LOST = NoReply("it", "the connection ended")
 
 
-def ask(world: World, *queries: Query) -> Reply:
+def ask(world: World, *queries: Query) -> QueryReply:
     """The reply to the last of the queries, asked of one router; forgets what was asked before that."""
 
-    async def all_of_them() -> Reply:
+    async def all_of_them() -> QueryReply:
         router = world.router()
         for one in queries[:-1]:
             await router.run_query(one)
@@ -531,7 +531,7 @@ def test_a_write_that_may_have_run_is_only_repeated_as_such_and_never_called_not
 ) -> None:
     world = World()
 
-    async def scenario() -> Reply | BaseException:
+    async def scenario() -> QueryReply | BaseException:
         for actor, steps in scripts.items():
             world.on(actor, *steps)
         began = now()
@@ -551,7 +551,7 @@ def test_a_write_that_may_have_run_is_only_repeated_as_such_and_never_called_not
         doubt = doubt or step in _POSSIBLY_RUN or step == After(7.0, LOST) or too_late
     assert len({one.key for _, one, _ in world.asked}) == 1
     assert world.most_under_way == 1
-    certain = isinstance(found, Reply) and found.answer in (failed(StatementError("no")), world.answered)
+    certain = isinstance(found, QueryReply) and found.answer in (failed(StatementError("no")), world.answered)
     assert certain or isinstance(found, OutcomeUnknown) == doubt
 
 
@@ -561,7 +561,7 @@ def test_every_query_ends_in_time_with_an_answer_or_an_error(
 ) -> None:
     world = World()
 
-    async def scenario() -> Reply | BaseException:
+    async def scenario() -> QueryReply | BaseException:
         router = world.router()
         await router.run_query(query(READ))
         for actor, steps in scripts.items():
@@ -572,10 +572,10 @@ def test_every_query_ends_in_time_with_an_answer_or_an_error(
         return found
 
     found = run(scenario())
-    assert isinstance(found, Reply | Error)
+    assert isinstance(found, QueryReply | Error)
     error = (
         error_from_failure(found.answer)
-        if isinstance(found, Reply) and isinstance(found.answer, Failure)
+        if isinstance(found, QueryReply) and isinstance(found.answer, Failure)
         else found
     )
     assert not isinstance(error, OutcomeUnknown)
@@ -635,7 +635,7 @@ def test_query_that_may_not_write_never_gets_a_key(flag: dict[str, object]) -> N
 @pytest.mark.parametrize("revoked", [False, True])
 def test_read_whose_caller_gave_up_is_not_resent_as_a_write(revoked: bool) -> None:
     async def scenario() -> None:
-        world, permit = World(), WritePermit()
+        world, permit = World(), RevocableWritePermit()
         world.on(NEAR, After(0.5, RESEND_AS_WRITE_RESPONSE))
         request = world.router().start_query(query(READ), permit)
         if revoked:

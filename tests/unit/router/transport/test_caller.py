@@ -17,7 +17,7 @@ from raylite.policies.query import Mode, Query, Statement
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 from raylite.router.client.runtime import Runtime
-from raylite.router.query.ports import Route
+from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport import connections, latency, local_replicas
 from raylite.router.transport.latency import PING_INTERVAL_BACKOFF, ping_until_closed
 from raylite.router.transport.local_replicas import LocalReplicaReaders
@@ -134,9 +134,11 @@ def test_a_copy_on_this_node_is_of_one_database_and_not_of_whichever_has_its_nam
 
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions()))
-        replica_file = runtime.transport_for_region("weur").replica_file
+        local_replica_file = runtime.transport_for_region("weur").local_replica_file
         for database_id in ("one", "another", "one"):
-            found: object = replica_file(Route(database_id, "primary:shop", ["replica:shop:weur"]))
+            found: object = local_replica_file(
+                DatabaseRoute(database_id, "primary:shop", ["replica:shop:weur"])
+            )
             assert isinstance(found, Living)
             assert found.database_id == database_id
         await asyncio.gather(runtime.close(), return_exceptions=True)
@@ -159,13 +161,13 @@ def test_in_process_reads_sometimes_go_to_the_replica_so_that_it_does_not_hibern
 
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions(), hibernate_seconds=40.0))
-        replica_file, route = (
-            runtime.transport_for_region("weur").replica_file,
-            Route("one", "primary:shop", ["replica:shop:weur"]),
+        local_replica_file, route = (
+            runtime.transport_for_region("weur").local_replica_file,
+            DatabaseRoute("one", "primary:shop", ["replica:shop:weur"]),
         )
         asked = list[bool]()
         for _ in range(8):
-            asked.append(replica_file(route) is None)
+            asked.append(local_replica_file(route) is None)
             now[0] += 4.0
         assert asked == [False, False, False, True, False, False, True, False]
         await asyncio.gather(runtime.close(), return_exceptions=True)

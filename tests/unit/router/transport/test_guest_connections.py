@@ -65,7 +65,10 @@ class World(LocalSurroundings):
         self.lookups: list[str] = []
         self.started: list[ActorService] = []
         hosts = PeerActorClient(cast("Any", None))
-        self.host_of, self.cache_host_of_actor = hosts.host_of, hosts.cache_host_of_actor
+        self.cached_host_of_actor, self.cache_host_of_actor = (
+            hosts.cached_host_of_actor,
+            hosts.cache_host_of_actor,
+        )
         self.round_trips = RoundTripSamples(lambda: None)
         self.client = ConnectionPool(SETTINGS, "enam", cast("Any", self), self.round_trips)
         self.first_host = Echo(HOST, self)
@@ -110,7 +113,7 @@ def test_guests_share_one_socket_and_one_lookup_for_a_follower(
             assert await asyncio.gather(*(one.call(append(1)) for one in connections)) == [append(1)] * 31
             assert await callers[1].request_over_new_connection(FOLLOWER, LARGE) == LARGE
             assert world.lookups == [FOLLOWER]
-            server = await follower._server
+            server = await follower._socket_server_task
             (shared,) = server.multiplexed_sockets
             await until(lambda: shared.channel_count == len(server.connections) == 31)
 
@@ -190,7 +193,7 @@ def test_fence_within_a_handler_stops_all_further_requests_and_results(hosted: b
             failure = decode_wire_message(await fenced.ask(encode_wire_message(append(4))))
             assert isinstance(failure, Failure)
             assert isinstance(error_from_failure(failure), Unreachable)
-            (accepted,) = (await follower._server).connections
+            (accepted,) = (await follower._socket_server_task).connections
             for refused in (accepted.call(append(5)), follower.dial("primary:a"), fenced.dial(FOLLOWER)):
                 with pytest.raises(Unreachable):
                     await refused
@@ -244,7 +247,7 @@ def test_queries_lists_a_query_without_statements() -> None:
 
     async def body() -> None:
         async with cluster() as world:
-            assert len(await Busy("primary:a", world).queries()) == 1
+            assert len(await Busy("primary:a", world).list_running_queries()) == 1
 
     run_on("uvloop", body)
 
@@ -257,7 +260,7 @@ def test_client_uses_one_socket_and_one_lookup_for_all_guests_of_a_host() -> Non
             for connection in await asyncio.gather(*(world.client.get_or_dial(name) for name in names)):
                 assert await connection.call(query()) == query()
             assert world.lookups == [HOST]
-            assert len((await world.first_host._server).multiplexed_sockets) == 1
+            assert len((await world.first_host._socket_server_task).multiplexed_sockets) == 1
             assert len(asyncio.all_tasks()) <= tasks
             await until(lambda: [*world.round_trips.shortest_ms_by_actor()] == [HOST])
             assert world.client.send_read_blocking(names[0], query(), 1.0) is None
@@ -286,7 +289,7 @@ def test_client_closes_old_channels_unless_they_are_needed(monkeypatch: pytest.M
             others = [await used(str(number), query()) for number in range(20)]
             assert (transaction.is_open, waiting.is_open, committed.is_open) == (True, True, False)
             assert not any(one.is_open for one in others[:16])
-            (shared,) = (await world.first_host._server).multiplexed_sockets
+            (shared,) = (await world.first_host._socket_server_task).multiplexed_sockets
             await until(lambda: shared.channel_count == len(world.client._multiplexed_channel_cache) == 4)
             assert not world.client._dial_tasks
 
@@ -313,7 +316,7 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
             world.cache_host_of_actor("primary:a", "")  # as the refreshed route does
             await leave(dedicated)
             await leave(Echo("primary:a", world, world.first_host))  # no route names the host
-            assert not world.client._blocking_connections
+            assert not world.client._blocking_socket_pools_by_actor
 
     run_on("uvloop", body)
 

@@ -30,8 +30,8 @@ async def using(world: World, *names: str) -> None:
 
 
 def host_of(world: World, name: str) -> str | None:
-    route = world.runtime.routing_watcher.cached_route(name)
-    return route and route.primary.host
+    route = world.runtime.routing_table_watcher.cached_route(name)
+    return route and route.primary.host_actor
 
 
 def test_first_query_needs_no_lookup_after_open_and_one_shared_lookup_without() -> None:
@@ -82,7 +82,7 @@ def test_routing_actor_ignores_older_tables_and_changes_to_other_versions() -> N
         await world.routing.publish(RoutingTable(1, {}))
         await world.routing.publish(RoutingTable(4, {}, base_version=3, removed_databases=("shop",)))
         await asyncio.sleep(1)
-        assert (await world.routing.published(), host_of(world, "shop")) == (1, HOST)
+        assert (await world.routing.routing_table_version(), host_of(world, "shop")) == (1, HOST)
 
     in_world(case)
 
@@ -95,7 +95,7 @@ def test_client_subscribes_again_at_a_new_routing_actor_which_keeps_the_policy()
         world.routing, world.version = Routing(world), 0
         await asyncio.sleep(25)
         assert host_of(world, "shop") == HOST, "an actor without a table withdraws no route"
-        assert vars(world.runtime.routing_watcher.policy)["near_ms"] == 77
+        assert vars(world.runtime.routing_table_watcher.routing_policy)["near_ms"] == 77
         await world.add(database("shop", OTHER_HOST))
         await asyncio.sleep(0.1)
         assert host_of(world, "shop") == OTHER_HOST
@@ -109,7 +109,7 @@ def test_policy_that_cannot_be_loaded_is_replaced_by_the_default() -> None:
         with pytest.warns(RuntimeWarning, match="Queries use the nearest replica instead"):
             await asyncio.sleep(0.1)
         await using(world, "shop")
-        assert isinstance(world.runtime.routing_watcher.policy, Nearest)
+        assert isinstance(world.runtime.routing_table_watcher.routing_policy, Nearest)
 
     in_world(case)
 
@@ -119,13 +119,15 @@ def test_stale_table_does_not_overwrite_a_route_from_the_registry() -> None:
         await world.add(database("shop"))
         world.catalogue["shop"] = database("shop", OTHER_HOST)
         for _ in range(100):
-            assert (await world.runtime.routing_watcher.get_route("shop")).primary.host == OTHER_HOST
+            assert (
+                await world.runtime.routing_table_watcher.get_route("shop")
+            ).primary.host_actor == OTHER_HOST
             await asyncio.sleep(0.05)
         assert (world.calls["wake"], world.calls["lookup"]) == (1, 1)
         del world.catalogue["shop"]
         await world.publish(gone=("shop",))
         await asyncio.sleep(0.5)
-        assert world.runtime.routing_watcher.route_records_by_name["shop"].route is None
+        assert world.runtime.routing_table_watcher.route_records_by_name["shop"].route is None
 
     in_world(case)
 
@@ -179,7 +181,7 @@ def test_routes_are_bounded_and_a_route_in_use_stays(monkeypatch: pytest.MonkeyP
             await world.add(database(f"t{number}"))
             await world.query(f"t{number}")
             assert world.caller.cached_route("hot") is not None
-        assert len(world.runtime.routing_watcher.route_records_by_name) == 10
+        assert len(world.runtime.routing_table_watcher.route_records_by_name) == 10
         await asyncio.sleep(1)
         sent = world.routes_sent
         await world.publish(gone=("t0",))
@@ -195,11 +197,11 @@ def test_session_reads_request_an_on_demand_replica_once() -> None:
         await world.query("shop")
         await world.query("shop", "SELECT 1", primary=True)
         await asyncio.sleep(0.1)
-        assert not world.calls["open_replica"]
+        assert not world.calls["start_replica_in_region"]
         for _ in range(5):
             await world.query("shop", "SELECT 1")
             await asyncio.sleep(0.1)
-        assert world.calls["open_replica"] == 1
+        assert world.calls["start_replica_in_region"] == 1
 
     in_world(case)
 
@@ -222,7 +224,7 @@ def test_file_of_a_hosted_replica_is_never_opened(monkeypatch: pytest.MonkeyPatc
         await world.nearest("shop")
         await asyncio.sleep(1)
         route = await world.caller.get_route("shop")
-        assert (route.actors_nearest_first[0], world.caller.replica_file(route)) == (
+        assert (route.actors_nearest_first[0], world.caller.local_replica_file(route)) == (
             "replica:shop:weur",
             None,
         )

@@ -12,8 +12,8 @@ import pytest
 from tests.feed_mirror import Mirror
 
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
-from raylite.actors.features.feed.buffer import ChangeBuffer
-from raylite.actors.features.feed.recorder import ChangeRecorder
+from raylite.actors.features.feed.buffer import ChangeFeedBuffer
+from raylite.actors.features.feed.recorder import ChangeFeedRecorder
 from raylite.actors.features.files.load import apply_uploaded_file
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.vectors.extension import VectorExtension
@@ -39,14 +39,14 @@ from raylite.policies.features.feed import ALTER_FEED_SQL, CHANGES_TABLE, SETTIN
 from raylite.policies.features.table_load import (
     CHUNK_LENGTH_FIELD_BYTES,
     STAGING_TABLE_COLUMNS_SQL,
+    BulkLoadTarget,
     RowChunk,
-    StagedChunks,
-    TableLoad,
+    StagingTableRowChunks,
 )
 from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.features.vectors import INDEX_DDL_REQUESTS_SCHEMA_SQL
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
-from raylite.router.execution.results import TimedResponse
+from raylite.router.execution.results import TimedQueryResponse
 from raylite.router.features.feed.settings import read_feed_info
 from raylite.router.features.feed.snapshot import take_snapshot
 from raylite.router.features.feed.streams import AsyncChanges
@@ -74,7 +74,7 @@ class Writer:
         (folder / "db").write_bytes(EMPTY_DATABASE_FILE_CONTENT)
         self.open()
         self.run("CREATE TABLE t (id INTEGER PRIMARY KEY, a UNIQUE)")
-        self.alter(enable=("t",))
+        self.alter(tables_to_enable=("t",))
 
     def open(self):
         self.engine = Engine.open_writer(
@@ -109,7 +109,9 @@ class Writer:
         execution = self.engine.execute(Query("id", mode, statements, "", SECONDS), SECONDS)
         if execution.error is not None:
             raise execution.error
-        return TimedResponse(Answer(execution.results, "", "primary", "", primary=True, wrote=False), 1, 0.0)
+        return TimedQueryResponse(
+            Answer(execution.results, "", "primary", "", primary=True, wrote=False), 1, 0.0
+        )
 
     def changes(self, after=None):
         async def read():
@@ -178,7 +180,7 @@ def write_in_calls(db):
 def write_in_table_load(db):
     chunk = msgspec.msgpack.encode(RowChunk(("id",), [1]))
     (db.folder / "rows").write_bytes(len(chunk).to_bytes(CHUNK_LENGTH_FIELD_BYTES) + chunk)
-    append_table_metadata_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}))
+    append_table_metadata_trailer(db.folder / "rows", BulkLoadTarget("t", {"id": "INTEGER"}))
     assert (
         apply_uploaded_file(
             db.engine, FileLoadState(db.folder / "rows", TransferFormat.ROWS, lambda: None), SECONDS
@@ -281,9 +283,10 @@ def test_staged_load_records_the_target_and_never_the_staging_table(db):
     db.script(f"DROP TABLE t; CREATE TABLE {staging} {STAGING_TABLE_COLUMNS_SQL}")
     db.run(f"INSERT INTO {staging} (attempt, number, chunk) VALUES ('first', 0, ?)", params=(chunk,))
     with pytest.raises(NotAllowed, match="internal table"):
-        db.alter(enable=(staging,))
+        db.alter(tables_to_enable=(staging,))
     append_table_metadata_trailer(
-        db.folder / "rows", TableLoad("t", {"id": "INTEGER"}, StagedChunks(staging, {"first": 1}))
+        db.folder / "rows",
+        BulkLoadTarget("t", {"id": "INTEGER"}, StagingTableRowChunks(staging, {"first": 1})),
     )
     assert (
         apply_uploaded_file(
@@ -296,11 +299,11 @@ def test_staged_load_records_the_target_and_never_the_staging_table(db):
 
 def test_delete_without_where_is_recorded_although_it_was_compiled_before(db):
     db.run("CREATE TABLE u (n)")
-    db.alter(disable=("t",))
+    db.alter(tables_to_disable=("t",))
     for _ in range(2):
         db.run("DELETE FROM u")
     db.run("INSERT INTO u VALUES (1), (2)")
-    db.alter(enable=("u",))
+    db.alter(tables_to_enable=("u",))
     db.run("DELETE FROM u")
     assert db.summary() == "delete:1 delete:2;"
 
@@ -312,7 +315,7 @@ def test_replace_cascades_and_triggers_are_recorded_in_order(db):
         CREATE TRIGGER note AFTER DELETE ON child BEGIN INSERT INTO log VALUES (NULL); END;
         INSERT INTO t VALUES (1, 'a'); INSERT INTO child VALUES ('x', 1)
     """)
-    db.alter(enable=("child", "LOG"))
+    db.alter(tables_to_enable=("child", "LOG"))
     cursor = db.info().cursor
     db.run("REPLACE INTO t VALUES (2, 'a')")
     assert db.summary(cursor) == "delete:1 delete:x insert:None insert:2;"
@@ -327,7 +330,7 @@ def test_or_fail_keeps_no_row_without_its_change(db):
 @pytest.mark.parametrize("dialect", Dialect)
 def test_failed_commit_of_a_lone_statement_is_an_ordinary_error(db, dialect):
     db.run("CREATE TABLE child (t REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
-    db.alter(enable=("child",))
+    db.alter(tables_to_enable=("child",))
     with pytest.raises(ConstraintError):
         db.run("INSERT INTO child VALUES (1)", dialect=dialect)
     assert db.summary() == ""
@@ -336,7 +339,7 @@ def test_failed_commit_of_a_lone_statement_is_an_ordinary_error(db, dialect):
 def test_virtual_generated_column_is_rejected_and_a_stored_one_is_recorded(db):
     db.script("CREATE TABLE v (a, b AS (a + 1)); CREATE TABLE s (a, b AS (a + 1) STORED)")
     with pytest.raises(NotAllowed, match="VIRTUAL generated column 'b'"):
-        db.alter(enable=("s", "v"))
+        db.alter(tables_to_enable=("s", "v"))
     assert db.info().tables == ("t",)
     add = "ALTER TABLE t ADD COLUMN b AS (id + 1)"
     for run in (db.run, db.script, db.step):
@@ -345,7 +348,7 @@ def test_virtual_generated_column_is_rejected_and_a_stored_one_is_recorded(db):
     db.step("INSERT INTO t VALUES (1, 1)")
     db.step("COMMIT", Mode.COMMIT)
     assert isinstance(db.load(add)[1], NotAllowed)
-    db.alter(enable=("s",))
+    db.alter(tables_to_enable=("s",))
     db.run("INSERT INTO s VALUES (1)")
     assert [one.new for one in db.changes()] == [{"id": 1, "a": 1}, {"a": 1, "b": 2}]
 
@@ -389,7 +392,7 @@ def test_default_of_a_copied_row_has_the_type_that_sql_reads(db, declared):
     db.script("CREATE TABLE old (id); INSERT INTO old VALUES (1)")
     db.run(*(f"ALTER TABLE old ADD {column}" for column in columns))
     db.run(f"CREATE TABLE new (id, {', '.join(columns)})")
-    db.alter(enable=("new",))
+    db.alter(tables_to_enable=("new",))
     mirror = db.mirror()
     for statement in ("INSERT INTO new SELECT * FROM old", "UPDATE new SET id = 2", "DELETE FROM new"):
         db.run(statement)
@@ -405,7 +408,7 @@ def test_copied_row_that_predates_a_column_has_its_default(db, options):
         INSERT INTO old VALUES (3, 'c', NULL, NULL);
         CREATE TABLE new (a UNIQUE, id TEXT, price REAL DEFAULT 7, note, PRIMARY KEY (id COLLATE NOCASE)) {options}
     """)
-    db.alter(enable=("new",))
+    db.alter(tables_to_enable=("new",))
     mirror, copy = db.mirror(), "INSERT INTO new SELECT * FROM old"
     with pytest.raises(StatementError):
         db.run(copy, "SELECT nothing")
@@ -436,7 +439,7 @@ def test_migration_that_rebuilds_a_table_does_not_end_its_feed(db):
 
 def test_table_without_a_primary_key_is_rebuilt_across_vacuum(db):
     db.script("CREATE TABLE bag (n); INSERT INTO bag VALUES (1), (2), (2), (3)")
-    db.alter(enable=("bag",))
+    db.alter(tables_to_enable=("bag",))
     mirror = db.mirror()
     db.script("DELETE FROM bag WHERE rowid < 3; VACUUM")
     db.run("UPDATE bag SET n = 4 WHERE n = 2")
@@ -451,7 +454,7 @@ def test_counters_do_not_show_the_feeds_own_writes(db):
     assert db.run(counters)[0].rows == [(29, 29, 29)]
     db.alter(keep_bytes=0)
     assert db.run(counters)[0].rows == [(29, 29, 29)]
-    assert db.engine.change_counters == (29, 29, 29)
+    assert db.engine.last_rowid_and_change_counts == (29, 29, 29)
     db.run("DELETE FROM t WHERE id < 0")
     assert db.run(counters)[0].rows == [(0, 29, 29)]
     db.run("DELETE FROM t WHERE id = 1")
@@ -465,14 +468,14 @@ def test_full_text_index_stays_out_of_the_feed(db):
     """)
     for name, kind in (("words", "a virtual table"), ("words_data", "part of"), ("everything", "a view")):
         with pytest.raises(NotAllowed, match=kind):
-            db.alter(enable=(name,))
+            db.alter(tables_to_enable=(name,))
     db.run("INSERT INTO t VALUES (1, 'hello')")
     assert (db.summary(), db.run("SELECT a FROM words('hello')")[0].rows) == ("insert:1;", [("hello",)])
 
 
 def test_huge_update_needs_bounded_memory_and_can_be_resumed_anywhere(db):
     db.script(f"CREATE TABLE big (n, pad); {count_to(600)} INSERT INTO big SELECT n, zeroblob(10000) FROM c")
-    db.alter(enable=("big",))
+    db.alter(tables_to_enable=("big",))
     tracemalloc.start()
     try:
         db.run("UPDATE big SET n = -n")
@@ -491,7 +494,7 @@ def test_huge_update_needs_bounded_memory_and_can_be_resumed_anywhere(db):
 def test_change_that_is_larger_than_a_page_is_split(db):
     value = random.Random(1).randbytes(limits.CHANGE_FEED_BYTES_PER_READ + 1)
     db.run("CREATE TABLE big (n, pad)")
-    db.alter(enable=("big",))
+    db.alter(tables_to_enable=("big",))
     db.run("INSERT INTO big VALUES (1, 1), (2, ?1), (3, ?1), (4, 4)", params=(value,))
     changes = db.changes()
     assert [one.new["pad"] for one in changes] == [1, value, value, 4]
@@ -511,7 +514,7 @@ def test_full_disk_under_the_buffer_rolls_back(db, monkeypatch):
 
 def test_feed_of_a_full_database_can_be_trimmed(db):
     db.run("INSERT INTO t VALUES (1, 0)")
-    db.engine.internal_sql.execute(f"PRAGMA max_page_count={db.engine.page_count + 2}")
+    db.engine.internal_sql_runner.execute(f"PRAGMA max_page_count={db.engine.page_count + 2}")
     for write in (lambda: db.run("UPDATE t SET a = 1"), lambda: db.alter(keep_seconds=3600)):
         with pytest.raises(StorageFull):
             [write() for _ in range(1000)]
@@ -523,20 +526,20 @@ def test_feed_of_a_full_database_can_be_trimmed(db):
 
 
 def test_cancellation_stops_a_long_flush(db, monkeypatch):
-    parts = ChangeBuffer.parts
+    parts = ChangeFeedBuffer.encoded_record_parts
 
     def interrupted(buffer):
         db.engine.interrupt()  # SQLite forgets this, because no statement is running
         return parts(buffer)
 
-    monkeypatch.setattr(ChangeBuffer, "parts", interrupted)
+    monkeypatch.setattr(ChangeFeedBuffer, "encoded_record_parts", interrupted)
     with pytest.raises(Interrupted):
         db.run(f"{count_to(3)} INSERT INTO t SELECT n, randomblob(200000) FROM c")
     assert (db.run("SELECT id FROM t")[0].rows, db.summary()) == ([], "")
 
 
 def test_write_path_that_does_not_flush_cannot_commit(db, monkeypatch):
-    monkeypatch.setattr(ChangeRecorder, "after_write", lambda self: None)
+    monkeypatch.setattr(ChangeFeedRecorder, "after_write", lambda self: None)
     with pytest.raises(ConstraintError):
         db.run("INSERT INTO t VALUES (1, 1)")
     assert db.run("SELECT * FROM t")[0].rows == []
@@ -592,11 +595,11 @@ def test_small_write_trims_only_a_part_of_a_large_backlog(db, monkeypatch):
 
 def test_disabling_keeps_the_history_and_enabling_again_marks_the_gap(db):
     db.run("INSERT INTO t (id) VALUES (1)")
-    db.alter(disable=("t",))
+    db.alter(tables_to_disable=("t",))
     db.run("INSERT INTO t (id) VALUES (2)")
     assert db.summary() == "insert:1;"
     for _ in range(2):
-        db.alter(enable=("t",))
+        db.alter(tables_to_enable=("t",))
     db.engine.close()
     db.open()
     db.run("INSERT INTO t (id) VALUES (3)")
@@ -604,12 +607,12 @@ def test_disabling_keeps_the_history_and_enabling_again_marks_the_gap(db):
 
 
 def test_feed_without_tables_runs_no_statement_of_its_own(db, monkeypatch):
-    db.alter(disable=("t",))
+    db.alter(tables_to_disable=("t",))
     db.run("INSERT INTO t (id) VALUES (1)")
     for method in ("execute", "execute_with_params"):
-        monkeypatch.setattr(db.engine.internal_sql, method, None)
+        monkeypatch.setattr(db.engine.internal_sql_runner, method, None)
     monkeypatch.setattr(
-        db.engine.get_extension(ChangeRecorder), "_preupdate_correctors_by_table", None
+        db.engine.get_extension(ChangeFeedRecorder), "_preupdate_correctors_by_table", None
     )  # the hook would raise
     db.run("INSERT INTO t (id) VALUES (2)")
     db.script("ALTER TABLE t ADD b; DELETE FROM t")
@@ -653,28 +656,30 @@ def test_sql_over_http_is_recorded_but_cannot_read_or_configure_the_feed(db):
         with pytest.raises(NotAllowed, match="over HTTP"):
             db.run(sql, dialect=Dialect.D1)
     with pytest.raises(StatementError, match="syntax"):
-        db.run(ALTER_FEED_SQL, params=('{"disable": ["t"]}',), dialect=Dialect.D1)
+        db.run(ALTER_FEED_SQL, params=('{"tables_to_disable": ["t"]}',), dialect=Dialect.D1)
     db.run("VACUUM", dialect=Dialect.D1)
     assert db.summary() == "insert:1;"
 
 
 def test_bad_settings_change_nothing(db, monkeypatch):
     before = db.info()
-    for params in ((), (None,), ('{"keep_bytes": -1}',), ('{"enable": [1]}',)):
+    for params in ((), (None,), ('{"keep_bytes": -1}',), ('{"tables_to_enable": [1]}',)):
         with pytest.raises(ParameterError):
             db.run(ALTER_FEED_SQL, params=params)
-    for fields in ({"enable": ("nothing",)}, {"disable": ("t", "nothing")}):
+    for fields in ({"tables_to_enable": ("nothing",)}, {"tables_to_disable": ("t", "nothing")}):
         with pytest.raises(StatementError, match="no such table: nothing"):
             db.alter(**fields)
     refusal = NoQuorum("shop", 2, 3)
     assert (
-        db.engine.execute(query(ALTER_FEED_SQL, params=('{"disable": ["t"]}',)), SECONDS, refusal).error
+        db.engine.execute(
+            query(ALTER_FEED_SQL, params=('{"tables_to_disable": ["t"]}',)), SECONDS, refusal
+        ).error
         is refusal
     )
     db.run("CREATE TABLE u (n)")
     monkeypatch.setattr(limits, "FEED_TABLES", 1)
     with pytest.raises(LimitExceeded):
-        db.alter(enable=("u",))
+        db.alter(tables_to_enable=("u",))
     assert db.info() == before
 
 
@@ -682,14 +687,14 @@ def test_tables_of_a_statement_come_from_the_state_of_its_select(db):
     db.script("CREATE TABLE u (x); INSERT INTO t VALUES (1, 1); INSERT INTO u VALUES (1)")
     later = []
 
-    def start(first):
+    def open_with_first_batch(first):
         db.run("UPDATE u SET x = 2", "UPDATE t SET a = 2")
 
     sink = SimpleNamespace(
         check_free_space=lambda _: None,
         raise_if_closed=lambda: None,
-        start=start,
-        add=lambda rows, is_last: later.extend(rows),
+        open_with_first_batch=open_with_first_batch,
+        store_next_batch=lambda rows, is_last: later.extend(rows),
     )
     statement = Statement("SELECT a FROM t", batch_bytes=1, tables=("t", "u"))
     with closing(Engine.open_primary_reader(str(db.folder / "db"))) as reader:

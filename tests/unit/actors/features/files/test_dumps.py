@@ -127,7 +127,10 @@ def test_storage_settings_and_vacuum_are_skipped(loading):
         "wal_checkpoint",
     )
     assert loading.load("".join(f"PRAGMA {one};" for one in settings) + "CREATE TABLE t (a); VACUUM;") is None
-    assert loading.engine.internal_sql.execute("PRAGMA journal_mode; PRAGMA synchronous") == [("wal",), (0,)]
+    assert loading.engine.internal_sql_runner.execute("PRAGMA journal_mode; PRAGMA synchronous") == [
+        ("wal",),
+        (0,),
+    ]
 
 
 @pytest.mark.parametrize("rows_per_insert", [1, 200])
@@ -174,9 +177,11 @@ def test_iterdump_imports(loading):
 def test_invalid_utf8_survives_only_in_a_dump_of_the_sqlite3_shell(loading):
     rows = b"CREATE TABLE t(a);\nINSERT INTO t VALUES('c''\xe9');\n"
     load = loading.file("")
-    load.path.write_bytes(rows)
+    load.uploaded_file_path.write_bytes(rows)
     assert "line 2 of the SQL file contains bytes that are not valid UTF-8" in str(loading.apply(load))
-    load.path.write_bytes(b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n" + rows + b"COMMIT;\n")
+    load.uploaded_file_path.write_bytes(
+        b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n" + rows + b"COMMIT;\n"
+    )
     assert loading.apply(load) is None
     assert loading.rows("SELECT typeof(a), hex(a) FROM t") == [("text", "6327E9")]
 
@@ -201,7 +206,7 @@ def test_sqlite_file_with_a_violated_check_is_not_called_corrupt(loading, tmp_pa
     assert loading.load("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE t") is None
     load = loading.file("")
     load.file_format = TransferFormat.SQLITE
-    with closing(apsw.Connection(str(load.path))) as source:
+    with closing(apsw.Connection(str(load.uploaded_file_path))) as source:
         source.execute(
             "PRAGMA ignore_check_constraints=ON; CREATE TABLE t (a CHECK (a > 0)); INSERT INTO t VALUES (0)"
         )

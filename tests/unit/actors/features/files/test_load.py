@@ -13,7 +13,7 @@ from tests.unit.actors.sqlite.test_engine import Database, batch
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.load import apply_uploaded_file
 from raylite.actors.features.files.load_state import FileLoadState
-from raylite.actors.sqlite.apsw_types import typed_connection
+from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.policies import limits
@@ -74,7 +74,7 @@ def test_all_of_a_file_is_one_commit(loading: Loading) -> None:
     )
     assert loading.apply(load) is None
     assert len(loading.commits) == 1
-    assert (load.applied_bytes, load.statement_count) == (load.path.stat().st_size, 50_002)
+    assert (load.applied_bytes, load.statement_count) == (load.uploaded_file_path.stat().st_size, 50_002)
     assert loading.rows("SELECT count(*) FROM t") == [(50_001,)]
 
 
@@ -199,7 +199,7 @@ def test_without_a_quorum_nothing_is_begun(loading: Loading) -> None:
 
 def test_a_sqlite_file_is_adopted_whole_or_not_at_all(loading: Loading, tmp_path: Path) -> None:
     source = tmp_path / "source"
-    made = typed_connection(apsw.Connection(str(source)))
+    made = cast_to_typed_connection(apsw.Connection(str(source)))
     made.execute("CREATE TABLE big (b); INSERT INTO big VALUES (zeroblob(8000000))")
     made.close()
     calls: list[int] = []
@@ -229,7 +229,7 @@ def test_a_sqlite_file_is_adopted_whole_or_not_at_all(loading: Loading, tmp_path
 def test_a_sqlite_file_that_was_adopted_is_not_said_to_be_given_up(loading: Loading, tmp_path: Path) -> None:
     """Its time was over with the last pages, which had been committed."""
     source = tmp_path / "source"
-    made = typed_connection(apsw.Connection(str(source)))
+    made = cast_to_typed_connection(apsw.Connection(str(source)))
     made.execute("CREATE TABLE big (b); INSERT INTO big VALUES (zeroblob(8000000))")
     made.close()
     for patience in itertools.count():

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
 from raylite.policies.sql import splitting
-from raylite.policies.sql.splitting import read_sql_file_statements, statements
+from raylite.policies.sql.splitting import read_sql_file_statements, split_sql_statements
 from raylite.policies.sql.tokens import strip_trailing_comments
 
 TRIGGER = (
@@ -35,7 +35,7 @@ class Dripping(io.BytesIO):
         return super().read(self._size)
 
 
-def texts(file: io.BytesIO) -> list[splitting.FileStatement]:
+def texts(file: io.BytesIO) -> list[splitting.SqlFileStatement]:
     return list(read_sql_file_statements(file, "the SQL file"))
 
 
@@ -82,18 +82,18 @@ def test_however_the_file_is_read_nothing_of_it_is_lost_and_no_statement_is_cut(
 
 @given(st.lists(PARTS, max_size=30).map("".join))
 def test_the_statements_of_a_text_lie_in_order_and_nothing_between_them_is_one(text: str) -> None:
-    found = list(statements(text))
+    found = list(split_sql_statements(text))
     assert all(one.strip().strip(";") for one in found)
     rest = text
     for one in found:
         before, _, rest = rest.partition(one)
-        assert not list(statements(before))
+        assert not list(split_sql_statements(before))
 
 
 def test_comments_and_empty_statements_are_none() -> None:
-    assert list(statements("; a ; -- b;\n ; /* c; */ ; d -- e")) == [" a ;", " d -- e"]
-    assert list(statements(f"{TRIGGER} a")) == [TRIGGER, " a"]
-    assert list(statements(" -- only this")) == list(statements("/* open")) == []
+    assert list(split_sql_statements("; a ; -- b;\n ; /* c; */ ; d -- e")) == [" a ;", " d -- e"]
+    assert list(split_sql_statements(f"{TRIGGER} a")) == [TRIGGER, " a"]
+    assert list(split_sql_statements(" -- only this")) == list(split_sql_statements("/* open")) == []
 
 
 def test_semicolons_in_strings_comments_and_triggers_end_nothing() -> None:

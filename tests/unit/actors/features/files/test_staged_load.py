@@ -8,7 +8,12 @@ from tests.unit.actors.features.files.test_load import Loading
 
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.policies.errors import ConstraintError
-from raylite.policies.features.table_load import STAGING_TABLE_COLUMNS_SQL, RowChunk, StagedChunks, TableLoad
+from raylite.policies.features.table_load import (
+    STAGING_TABLE_COLUMNS_SQL,
+    BulkLoadTarget,
+    RowChunk,
+    StagingTableRowChunks,
+)
 from raylite.policies.features.transfer import TransferFormat
 from raylite.router.features.files.tables.upload import append_table_metadata_trailer
 
@@ -16,7 +21,7 @@ from raylite.router.features.files.tables.upload import append_table_metadata_tr
 @pytest.mark.parametrize("conflict", ["ABORT", "FAIL", "ROLLBACK"])
 def test_failed_commit_writes_no_row_and_keeps_the_staged_rows(tmp_path, conflict):
     append_table_metadata_trailer(
-        tmp_path / "rows", TableLoad("t", {}, StagedChunks("staging", {"first": 2}))
+        tmp_path / "rows", BulkLoadTarget("t", {}, StagingTableRowChunks("staging", {"first": 2}))
     )
     chunks = [msgspec.msgpack.encode(RowChunk(("a",), values)).hex() for values in ([1, 2], [3, 4, 5])]
     loading = Loading(tmp_path)

@@ -370,7 +370,7 @@ WAYS = pytest.mark.parametrize("way", ["script", "file", "transaction", "batch",
 @pytest.mark.parametrize("has_feed", [False, True])
 def test_table_is_writable_directly_after_a_legacy_rename(db, way, has_feed):
     if has_feed:
-        db.rows(ALTER_FEED_SQL, msgspec.json.encode(FeedSettingsChange(enable=("docs",))).decode())
+        db.rows(ALTER_FEED_SQL, msgspec.json.encode(FeedSettingsChange(tables_to_enable=("docs",))).decode())
     [new] = vectors(1, seed=5)
     run_as(
         db, way, *LEGACY_RENAME, f"REPLACE INTO papers (rowid, name, e) VALUES (5000, '7', {literal(new)})"
@@ -504,17 +504,17 @@ def test_http_dialect_can_write_and_search(db, stored):
 
 
 def damaged_models():
-    model = trained().model
+    trained_index_model = trained().trained_index_model
     # Residuals without buckets make vec1 read a null pointer.
     yield struct.pack(">6I", 4, 5, DIMENSIONS, 8, 0, 2) + bytes(4 * 256 * DIMENSIONS)
-    yield struct.pack(">I", 9000) + model[4:]
-    yield model[:-4] + struct.pack("f", float("nan"))
-    yield from (b"", model[:-4], model[:12] + bytes(4) + model[16:])
+    yield struct.pack(">I", 9000) + trained_index_model[4:]
+    yield trained_index_model[:-4] + struct.pack("f", float("nan"))
+    yield from (b"", trained_index_model[:-4], trained_index_model[:12] + bytes(4) + trained_index_model[16:])
 
 
 def test_damaged_model_is_reported_and_never_reaches_vec1(db, stored):
-    for model in damaged_models():
-        db.request(msgspec.structs.replace(trained(), model=model))
+    for trained_index_model in damaged_models():
+        db.request(msgspec.structs.replace(trained(), trained_index_model=trained_index_model))
         db.settle()
         [index] = db.indexes()
         assert "model" in index["problem"]

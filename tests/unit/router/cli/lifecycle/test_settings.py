@@ -15,7 +15,7 @@ from raylite.policies.errors import Corrupt, Error, ParameterError
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 from raylite.router.cli.lifecycle import cluster
-from raylite.router.cli.lifecycle.settings import parse_overrides
+from raylite.router.cli.lifecycle.settings import parse_setting_overrides
 from raylite.router.cli.main import main
 
 
@@ -23,13 +23,13 @@ from raylite.router.cli.main import main
 def up(tmp_path, monkeypatch):
     """Return a function that runs `raylite up`. It fails a test that would start Ray."""
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr(cluster, "start_head", lambda _: pytest.fail("Ray was started"))
+    monkeypatch.setattr(cluster, "start_ray_head_node", lambda _: pytest.fail("Ray was started"))
     return lambda *options: CliRunner().invoke(main, ["up", "--data", str(tmp_path), *options])
 
 
 def test_values_are_parsed():
     given = ["sqlite_heap_bytes=1GiB", "result_bytes=2048", "lease_seconds=9", "lease_seconds=2.5"]
-    assert parse_overrides(given) == {
+    assert parse_setting_overrides(given) == {
         "sqlite_heap_bytes": 1 << 30,
         "result_bytes": 2048,
         "lease_seconds": 2.5,
@@ -51,7 +51,7 @@ def test_values_are_parsed():
 )
 def test_invalid_assignment_names_the_setting(assignment):
     with pytest.raises(ParameterError, match=assignment.partition("=")[0]):
-        parse_overrides([assignment])
+        parse_setting_overrides([assignment])
 
 
 @pytest.mark.parametrize("assignment", ["lease_seconds=1", "query_seconds=7200"])
@@ -73,14 +73,16 @@ def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
 
 def test_placement_option_is_a_setting(up, monkeypatch):
     given = {}
-    monkeypatch.setattr(cluster, "up", lambda *_, **options: given.update(options) or {"started": True})
+    monkeypatch.setattr(
+        cluster, "start_raylite_system", lambda *_, **options: given.update(options) or {"started": True}
+    )
     assert up("--placement", "shared").exit_code == 0
     assert given["overrides"] == {"placement": "shared"}
 
 
 def test_running_system_refuses_a_different_value(up, monkeypatch):
     monkeypatch.setattr(cluster, "find_running_cluster", lambda _: system.ClusterFile("nowhere", "", (1,)))
-    monkeypatch.setattr(system, "join", lambda _: None)
+    monkeypatch.setattr(system, "connect_to_recorded_cluster", lambda _: None)
     monkeypatch.setattr(system, "disconnect_from_ray", lambda: None)
     monkeypatch.setattr(
         system, "running_system_settings", lambda: SimpleNamespace(config=Config(result_rows=10))
@@ -101,9 +103,11 @@ def test_running_system_refuses_a_different_value(up, monkeypatch):
     ],
 )
 def test_running_system_refuses_an_option_that_it_would_ignore(up, monkeypatch, option, same, different):
-    running = Settings("id", "", b"", Regions(), virtual=("enam", "weur"), hibernate_seconds=15)
+    running = Settings(
+        "id", "", b"", Regions(), simulated_region_names=("enam", "weur"), hibernate_seconds=15
+    )
     monkeypatch.setattr(cluster, "find_running_cluster", lambda _: system.ClusterFile("nowhere", "", (1,)))
-    monkeypatch.setattr(system, "join", lambda _: None)
+    monkeypatch.setattr(system, "connect_to_recorded_cluster", lambda _: None)
     monkeypatch.setattr(system, "disconnect_from_ray", lambda: None)
     monkeypatch.setattr(system, "running_system_settings", lambda: running)
     assert up().exit_code == up(option, same).exit_code == 0
@@ -111,12 +115,14 @@ def test_running_system_refuses_an_option_that_it_would_ignore(up, monkeypatch, 
 
 
 def test_up_names_the_variables_for_ray_jobs(up, monkeypatch):
-    monkeypatch.setattr(cluster, "up", lambda *_, **__: {"started": True, "token": "secret"})
+    monkeypatch.setattr(
+        cluster, "start_raylite_system", lambda *_, **__: {"started": True, "token": "secret"}
+    )
     assert "RAY_AUTH_TOKEN" in up().stderr
 
 
 def test_ports_for_ray_are_free_on_its_address_and_not_ephemeral(monkeypatch):
-    ports = cluster.free_ports(4)
+    ports = cluster.find_free_ports(4)
     assert len(set(ports)) == 4
     assert all(20_000 <= port < 32_768 for port in ports)
     with socket.socket() as taken:
@@ -124,13 +130,17 @@ def test_ports_for_ray_are_free_on_its_address_and_not_ephemeral(monkeypatch):
         monkeypatch.setattr(cluster, "_HEAD_NODE_PORT_RANGE", [taken.getsockname()[1]])
         monkeypatch.setattr(cluster, "_MAX_PORT_PROBES", 1)
         with pytest.raises(Error, match="too few free ports"):
-            cluster.free_ports(1, "127.0.0.2")
+            cluster.find_free_ports(1, "127.0.0.2")
 
 
 def test_placement_is_parsed_and_stored(tmp_path):
-    assert parse_overrides(["placement=shared"]) == parse_overrides([], "shared") == {"placement": "shared"}
+    assert (
+        parse_setting_overrides(["placement=shared"])
+        == parse_setting_overrides([], "shared")
+        == {"placement": "shared"}
+    )
     with pytest.raises(ParameterError, match="contradicts"):
-        parse_overrides(["placement=auto"], "shared")
+        parse_setting_overrides(["placement=auto"], "shared")
     DataDirectory(tmp_path).update_config({"placement": "shared"})
     assert DataDirectory(tmp_path).read_config() == Config(placement="shared")
 

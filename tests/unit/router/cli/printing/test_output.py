@@ -16,7 +16,7 @@ from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli import session
 from raylite.router.cli.printing.output import (
     print_error,
-    print_fields,
+    print_key_value_pairs,
     print_list_with_heading,
     print_note,
     print_table,
@@ -89,8 +89,8 @@ def test_what_ray_prints_meanwhile_is_not_among_what_a_command_prints(
 ) -> None:
     with reserve_stdout_for_results():
         print("(raylet) a node is dead")
-        print_fields({"answer": 42}, as_json=True)
-    print_fields({"answer": 43}, as_json=True)
+        print_key_value_pairs({"answer": 42}, as_json=True)
+    print_key_value_pairs({"answer": 43}, as_json=True)
     printed = capsys.readouterr()
     assert "raylet" in printed.err
     assert [line for line in printed.out.split() if line.strip("{}")] == [
@@ -105,7 +105,7 @@ def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureF
     text = "[draft] :smile: see [/etc/hosts]"
     with reserve_stdout_for_results():
         print_table([{"[bold]title": text}], as_json=False)
-        print_fields({"path": text}, as_json=False)
+        print_key_value_pairs({"path": text}, as_json=False)
     print_error(StatementError(text))
     printed = capsys.readouterr()
     assert "[bold]title" in printed.out
@@ -123,7 +123,7 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
     text = "a\x1b[2J\r\x07\x9bz"
     with reserve_stdout_for_results():
         print_table([{text: text}], as_json=False)
-        print_fields({"path": text}, as_json=False)
+        print_key_value_pairs({"path": text}, as_json=False)
         print_list_with_heading("applied", [text], as_json=False)
         print_query_insights([QueryInsight(runs=1, scans=(text,), index=text)], as_json=False)
         print_note(text)
@@ -131,7 +131,7 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
     printed = "".join(capsys.readouterr())
     assert printed.count(r"a\x1b[2J\r\x07\x9bz") == 8
     with reserve_stdout_for_results():
-        print_fields({"path": text}, as_json=True)
+        print_key_value_pairs({"path": text}, as_json=True)
     document = capsys.readouterr().out
     assert document.isascii()
     assert json.loads(document) == {"path": text}
@@ -185,10 +185,10 @@ def test_status_states_the_fault_tolerance(
 def test_labels_replace_keys_for_people_but_not_in_json(capsys: pytest.CaptureFixture[str]) -> None:
     facts: dict[str, object] = {"asleep": True, "served_by": "primary:shop"}
     with reserve_stdout_for_results():
-        print_fields(facts, as_json=False)
+        print_key_value_pairs(facts, as_json=False)
     assert capsys.readouterr().out == "hibernating: yes\nserved by: primary:shop\n"
     with reserve_stdout_for_results():
-        print_fields(facts, as_json=True)
+        print_key_value_pairs(facts, as_json=True)
     assert json.loads(capsys.readouterr().out) == facts
 
 

@@ -64,8 +64,12 @@ def test_statement_is_yielded_before_the_next_line_is_read():
 
 
 def test_long_statement_is_not_scanned_for_every_line(monkeypatch):
-    scans, statement_end = [], script.statement_end
-    monkeypatch.setattr(script, "statement_end", lambda *given: scans.append(1) or statement_end(*given))
+    scans, find_statement_end_offset = [], script.find_statement_end_offset
+    monkeypatch.setattr(
+        script,
+        "find_statement_end_offset",
+        lambda *given: scans.append(1) or find_statement_end_offset(*given),
+    )
     assert len(split("INSERT INTO t VALUES\n" + "('a;b'),\n" * 1000 + "('c');\n")) == 1
     assert len(scans) < 10
 

@@ -11,8 +11,8 @@ from raylite.policies import limits
 from raylite.policies.head import (
     GCS_RECONNECT_TIMEOUT_ENV_VAR,
     GCS_RECONNECT_TIMEOUT_SETTING,
+    build_head_node_status,
     gcs_reconnect_timeout_seconds,
-    head_status,
 )
 from raylite.policies.restarts import Restart, RestartCause, add_restart_to_history, recent_restarts
 from raylite.router.cli.printing.progress import reserve_stdout_for_results
@@ -24,7 +24,7 @@ from raylite.router.cli.printing.wording import (
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status import reports
 
-LAPTOP = head_status("memory", ["registry", "follower:0"], [])
+LAPTOP = build_head_node_status("memory", ["registry", "follower:0"], [])
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_laptop_is_healthy_although_its_head_is_a_single_point_of_failure(capsys
 
 def test_cluster_without_gcs_fault_tolerance_lasts_as_long_as_its_shortest_worker():
     (line,) = describe_head_node_loss(
-        head_status("memory", ["follower:0", "replica:shop:a"], [86_400, 60]), 1
+        build_head_node_status("memory", ["follower:0", "replica:shop:a"], [86_400, 60]), 1
     )
     assert "single point of failure: GCS fault tolerance is off" in line
     assert "for 60 s" in line
@@ -65,7 +65,7 @@ def test_cluster_without_gcs_fault_tolerance_lasts_as_long_as_its_shortest_worke
 
 def test_cluster_with_gcs_fault_tolerance_names_what_stops_with_the_head():
     summary, actors = describe_head_node_loss(
-        head_status("redis", ["primary:shop", "follower:0"], [86_400]), 0
+        build_head_node_status("redis", ["primary:shop", "follower:0"], [86_400]), 0
     )
     assert "is on (redis). Awake databases keep serving for 24 h" in summary
     assert "lose its quorum" in summary
@@ -73,7 +73,7 @@ def test_cluster_with_gcs_fault_tolerance_names_what_stops_with_the_head():
 
 
 def test_unknown_storage_does_not_count_as_fault_tolerance():
-    assert "was not detected" in describe_head_node_loss(head_status("", [], [60]), 1)[0]
+    assert "was not detected" in describe_head_node_loss(build_head_node_status("", [], [60]), 1)[0]
 
 
 def test_json_has_the_head_and_the_restarts(capsys):

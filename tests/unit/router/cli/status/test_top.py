@@ -17,11 +17,11 @@ from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.keyboard import watch_quit_key
 from raylite.router.cli.status.top import (
     QUERY_LOAD_COLUMN_HELP,
-    DatabaseLoad,
+    DatabaseQueryLoad,
     actor_query_rates,
     query_load_per_database,
     query_rates_of_all_actors,
-    render_top,
+    render_top_screen,
     total_queries_per_second,
 )
 
@@ -71,11 +71,13 @@ def test_it_fits_a_terminal_however_much_there_is(width: int, height: int) -> No
         for number in range(100)
     )
     busiest = [
-        DatabaseLoad("a-name-of-a-database-that-is-long" * 2, "enam", 12345.6, 1.0, 30.0, 1e6, 1e5, 1e3, 3e4)
+        DatabaseQueryLoad(
+            "a-name-of-a-database-that-is-long" * 2, "enam", 12345.6, 1.0, 30.0, 1e6, 1e5, 1e3, 3e4
+        )
     ] * 100
     text = StringIO()
     console = Console(file=text, width=width, height=height)
-    console.print(render_top(SystemStatus(statuses, ("replica:shop:apac",), 1, 9), busiest, height))
+    console.print(render_top_screen(SystemStatus(statuses, ("replica:shop:apac",), 1, 9), busiest, height))
     lines = text.getvalue().splitlines()
     assert len(lines) <= height
     assert all(len(line) <= width for line in lines)
@@ -86,7 +88,7 @@ def test_it_fits_a_terminal_however_much_there_is(width: int, height: int) -> No
 def frame(system: SystemStatus) -> list[str]:
     text = StringIO()
     Console(file=text, width=80, height=24).print(
-        render_top(system, [DatabaseLoad("shop"), DatabaseLoad("registry")], 24)
+        render_top_screen(system, [DatabaseQueryLoad("shop"), DatabaseQueryLoad("registry")], 24)
     )
     return text.getvalue().splitlines()
 
@@ -102,7 +104,9 @@ def test_hosts_have_totals_and_the_pattern_selects_their_databases() -> None:
     found = query_rates_of_all_actors(hosted(100, a1=10, a2=50, b=0), hosted(200, a1=40, a2=5, b=60), 1.0)
     text = StringIO()
     Console(file=text, width=80).print(
-        render_top(hosted(0), query_load_per_database(found), 24, total_queries_per_second(found), "a*")
+        render_top_screen(
+            hosted(0), query_load_per_database(found), 24, total_queries_per_second(found), "a*"
+        )
     )
     lines = text.getvalue().splitlines()
     assert lines[0].endswith("100 queries/s, 900 databases (0 hibernating)")

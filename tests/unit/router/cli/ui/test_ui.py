@@ -9,7 +9,7 @@ import pytest
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.errors import Unreachable
 from raylite.policies.patterns import name_matches_glob
 from raylite.policies.status import ActorStatus, Work
@@ -42,17 +42,17 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
             return answer
         raise answer
 
-    def page(pattern: str, limit: int, after: str) -> DatabasePage:
+    def page(pattern: str, limit: int, after: str) -> PageOfDatabaseEntries:
         found = sorted(
             (one for one in known if name_matches_glob(one.name, pattern) and one.name > after),
             key=lambda one: one.name,
         )
-        return DatabasePage(tuple(found[:limit]), len(found))
+        return PageOfDatabaseEntries(tuple(found[:limit]), len(found))
 
     async def body() -> None:
         monitor = SystemMonitor(ask, page)
         await monitor.poll_once()
-        assert not monitor.load_samples
+        assert not monitor.query_load_history
         await monitor.poll_once()
         assert "failing over" in monitor.problems[0]
         await monitor.poll_once()

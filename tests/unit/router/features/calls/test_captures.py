@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from raylite.router.features.calls import request
-from raylite.router.features.calls.request import FunctionCall
+from raylite.router.features.calls.request import RemoteFunctionCall
 
 RATES = {"fee": [1]}
 
@@ -29,12 +29,12 @@ def price(tx, extra=0):
 
 
 def sent(function):
-    return FunctionCall(function, ())._pickled_function.pickle_bytes
+    return RemoteFunctionCall(function, ())._pickled_function.pickle_bytes
 
 
 def test_unchanged_function_is_pickled_once(monkeypatch):
     first = sent(price)
-    monkeypatch.setattr(request, "pickle_request", None)
+    monkeypatch.setattr(request, "pickle_function_or_arguments", None)
     assert sent(price) is first
 
 

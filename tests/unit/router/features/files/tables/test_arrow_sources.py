@@ -121,8 +121,8 @@ def test_stream_is_consumed_one_batch_at_a_time_in_bounded_chunks():
     ):
         for chunk in encoder.encode(values):
             assert len(chunk) <= 4 * limits.TABLE_LOAD_CHUNK_BYTES
-            assert len(produced) * len(batch) - encoder.rows < len(batch)
-    assert encoder.rows == 3 * len(batch)
+            assert len(produced) * len(batch) - encoder.encoded_row_count < len(batch)
+    assert encoder.encoded_row_count == 3 * len(batch)
 
 
 @pytest.mark.parametrize(

@@ -209,7 +209,7 @@ def test_file_of_empty_rows_is_refused(parse, monkeypatch, data):
 
 
 def test_blocks_of_empty_lines_are_not_parsed(parse, monkeypatch):
-    monkeypatch.setattr(csv_cells.CellReader, "_cells_to_row_values", None)
+    monkeypatch.setattr(csv_cells.CsvCellReader, "_cells_to_row_values", None)
     assert "were skipped: 50" in parse("a,b\n" + "\r\n" * 50).notes
 
 

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.sqlite.apsw_types import typed_connection
+from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import quote_identifier
 from raylite.router.features.files.transfer.dump import dump_database
 from raylite.router.features.files.transfer.formats import DumpSelection
-from raylite.router.features.files.transfer.literals import sql_literal
+from raylite.router.features.files.transfer.literals import format_sql_literal
 
 VALUES = st.one_of(
     st.none(),
@@ -28,14 +28,14 @@ VALUES = st.one_of(
 
 
 def made(path: Path, sql: str) -> Path:
-    connection = typed_connection(apsw.Connection(str(path)))
+    connection = cast_to_typed_connection(apsw.Connection(str(path)))
     connection.execute(sql)
     connection.close()
     return path
 
 
 def everything(path: Path) -> list[tuple[Value, ...]]:
-    connection = typed_connection(apsw.Connection(str(path)))
+    connection = cast_to_typed_connection(apsw.Connection(str(path)))
     tables = [str(row[0]) for row in connection.execute("SELECT name FROM sqlite_schema WHERE type='table'")]
     found = list(connection.execute("SELECT type, name, tbl_name FROM sqlite_schema ORDER BY 1, 2"))
     for table in (one for one in tables if one != "sqlite_stat4"):  # ANALYZE makes its rows anew
@@ -110,7 +110,7 @@ def test_what_comes_back_is_the_same_though_others_are_there(tmp_path: Path) -> 
         tmp_path / "b",
         "CREATE TABLE other (id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO other VALUES (9)",
     )
-    connection = typed_connection(apsw.Connection(str(target)))
+    connection = cast_to_typed_connection(apsw.Connection(str(target)))
     connection.execute("PRAGMA foreign_keys=ON; BEGIN")
     for one in dump_database(source, DumpSelection(("parents", "children", "counted"))):
         connection.execute(one)
@@ -137,8 +137,8 @@ def test_what_sql_cannot_tell_is_refused(tmp_path: Path) -> None:
 
 @given(VALUES)
 def test_a_literal_gives_the_same_value_of_the_same_type(value: Value) -> None:
-    connection = typed_connection(apsw.Connection(":memory:"))
-    text = sql_literal(value)
+    connection = cast_to_typed_connection(apsw.Connection(":memory:"))
+    text = format_sql_literal(value)
     [row] = connection.execute(f"SELECT {text}, typeof({text})")
     names = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
     assert (repr(row[0]), row[1]) == (repr(value), names[type(value)])

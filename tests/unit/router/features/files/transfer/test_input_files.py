@@ -12,7 +12,7 @@ from raylite.actors.platform.stop import CancellationToken
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.transfer.input_files import prepare_import_file, read_sql
-from raylite.router.features.files.transfer.sqlite_files import copy_database
+from raylite.router.features.files.transfer.sqlite_files import copy_database_for_import
 
 SQL = "-- Zoë\r\nINSERT INTO t VALUES ('😀\r\n');\r\n"
 
@@ -66,7 +66,7 @@ def test_limit_applies_to_the_decompressed_size(tmp_path, monkeypatch):
 
 def copy(source, target):
     async def main():
-        copy_database(source, "shop.db", target, CancellationToken(60))
+        copy_database_for_import(source, "shop.db", target, CancellationToken(60))
 
     asyncio.run(main())
 
