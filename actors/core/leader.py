@@ -48,7 +48,7 @@ class MembershipChange:
         _uncommitted_membership_entry_end: The leader's chunk number at which the newest membership entry
             ends, or 0 once that entry is committed.
         _awaits_first_commit_of_epoch: Nothing is committed in this epoch yet, so the only copy of the log
-            that was chosen at the election may be on a follower that is no longer a member.
+            that was chosen at the takeover may be on a follower that is no longer a member.
         _has_logged_membership_this_epoch: A membership entry has been written in this epoch.
     """
 
@@ -277,8 +277,8 @@ class Leader:
         """The followers that have acknowledged all of the log before the chunks that the leader has in memory."""
         return self.voters.followers_that_acked_chunks(self.chunk_window.first_chunk_ordinal)
 
-    def is_log_chosen_at_election_unavailable(self, now: float) -> bool:
-        """Return whether no follower can supply the log that this leader chose to continue when it was elected.
+    def is_log_chosen_at_takeover_unavailable(self, now: float) -> bool:
+        """Return whether no follower can supply the log that this leader chose to continue at its takeover.
 
         That is the case if a quorum reports that it lacks that log, and no responsive follower has it.
         """
@@ -400,9 +400,9 @@ class Leader:
     def _update_clock_offset(self, now: float) -> None:
         """Correct the offset from this leader's monotonic clock to Unix time, using the followers' median clock.
 
-        The first offset from append replies always replaces the less exact one from the election. Later offsets
+        The first offset from append replies always replaces the less exact one from the takeover. Later offsets
         are adopted only if they differ by more than the allowed clock skew. Most clocks may have been wrong at
-        the election, for example if all followers share a machine that had just booted.
+        the takeover, for example if all followers share a machine that had just booted.
         """
         middle = self.voters.median_clock_offset_us(now)
         if middle is None or self.monotonic_to_unix_offset_us is None:

@@ -348,7 +348,7 @@ class PrimaryStateMachine:
         if (
             self.phase is not PrimaryPhase.COMMITTING
             or self.leader is None
-            or not self.leader.is_log_chosen_at_election_unavailable(now)
+            or not self.leader.is_log_chosen_at_takeover_unavailable(now)
         ):
             self._log_chosen_at_takeover_unavailable_since = math.inf
         else:

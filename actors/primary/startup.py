@@ -27,7 +27,7 @@ def create_primary_state_machine(
     """Create a primary's replication state machine. `hosted` says whether it runs in a shared host actor.
 
     Such a primary proposes an epoch above the one that its local database file has recorded, which saves a
-    round trip in the leader election.
+    round trip in the takeover.
     """
     core = PrimaryStateMachine(
         config.database_id,
