@@ -386,14 +386,11 @@ class DatabaseActorReconciler:
                 only in ("", instance.actor_name)
                 and (instance.actor_name, instance.host_actor_name, instance.database_id) not in wanted
             ):
-                has_successor = (
-                    entry is not None
-                    and bool(entry.primary_host_actor)
-                    and instance.database_id == entry.database_id
-                )
+                # If this registry died before the kill, the next one would keep a stopped primary that it still wants.
+                is_final = entry is None or bool(entry.primary_host_actor)
                 instance.database_id = ""
                 await self._stop_actor(
-                    instance, gracefully=has_successor and instance.actor_name == primary_actor_name(name)
+                    instance, gracefully=is_final and instance.actor_name == primary_actor_name(name)
                 )
                 instances.remove(instance)
         if not instances:
@@ -407,7 +404,9 @@ class DatabaseActorReconciler:
             self._host_pool.on_hosted_actor_closed(instance.actor_name, instance.host_actor_name)
             return
         self._dedicated_actor_start_queue.remove(instance.actor_name)
-        if gracefully:  # it releases its lease, so that its successor need not wait
+        if gracefully:
+            # The primary releases its lease, and tells its clients which requests it has not received. A killed
+            # process could still swallow a request that is meant for the next primary of this name.
             with contextlib.suppress(Error):
                 await self._cluster.actor_proxy(
                     Primary, instance.actor_name, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
