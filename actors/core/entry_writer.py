@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
@@ -16,24 +17,34 @@ from raylite.actors.core.chunk import (
     encode_members,
 )
 from raylite.policies.bookmark import Bookmark, extend_log_digest
+from raylite.policies.errors import Corrupt
 from raylite.policies.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS, MAX_LOG_CHUNK_BYTES
 from raylite.policies.quorum import Members
 
 
 class WalChunk(msgspec.Struct, frozen=True):
-    """A log chunk whose pages are read from the WAL on demand. `read_frame_page` returns the page in a WAL frame."""
+    """A log chunk whose pages are read from the WAL on demand.
+
+    Attributes:
+        read_frame_page: Returns the page in a WAL frame.
+        crc32: The checksum of the encoded chunk, which shows whether SQLite has reused the frames. It is cheaper than
+            the log's digest, which each receiver verifies anyway.
+    """
 
     header: ChunkHeader
     page_numbers: Sequence[int]
     frame_numbers: Sequence[int]
     read_frame_page: Callable[[int], bytes]
+    crc32: int
 
     def read_and_encode(self) -> bytes:
-        """Read the pages from the WAL and return the encoded chunk."""
-        return encode(
-            self.header,
-            ChunkPages(self.page_numbers, [self.read_frame_page(frame) for frame in self.frame_numbers]),
-        )
+        """Read the pages from the WAL and return the encoded chunk. Raise `Corrupt` if the WAL no longer has them."""
+        contents = [self.read_frame_page(frame) for frame in self.frame_numbers]
+        encoded = encode(self.header, ChunkPages(self.page_numbers, contents))
+        if zlib.crc32(encoded) != self.crc32:
+            entry = f"log entry {self.header.entry_sequence}"
+            raise Corrupt("the primary's SQLite WAL file", entry, "the entry's frames have been overwritten")
+        return encoded
 
 
 class NewlyWrittenChunk(Chunk, frozen=True, kw_only=True):
@@ -101,9 +112,10 @@ class LogEntryWriter:
                 EntryKind.WRITE, last, self.epoch, sequence, number, time_us, page_size, database_pages,
                 outcomes if last else b"",
             )  # fmt: skip
-            span = WalChunk(header, [page for page, _ in part], [frame for _, frame in part], read)
-            encoded = span.read_and_encode()
-            yield self._add_chunk(header, encoded, None, encoded if count == 1 else span)
+            numbers, frames = [page for page, _ in part], [frame for _, frame in part]
+            encoded = encode(header, ChunkPages(numbers, [read(frame) for frame in frames]))
+            source = encoded if count == 1 else WalChunk(header, numbers, frames, read, zlib.crc32(encoded))
+            yield self._add_chunk(header, encoded, None, source)
 
     def _create_entry_without_pages(
         self, kind: EntryKind, extra: bytes, members: Members | None, version: int = CHUNK_FORMAT_VERSION

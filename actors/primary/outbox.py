@@ -6,7 +6,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from raylite.actors.core.chunk import parse_chunk_metadata
 from raylite.actors.core.entry_writer import NewlyWrittenChunk, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import RecentLogChunkWindow
@@ -94,10 +93,7 @@ class PeerOutbox:
         for ordinal in range(ship.first_chunk_ordinal, ship.end_chunk_ordinal):
             if ordinal < self._recent_log_chunks.first_chunk_ordinal:
                 return None
-            made, before = (
-                self._recent_log_chunks.chunk_at_ordinal(ordinal),
-                self._recent_log_chunks.position_before_chunk(ordinal),
-            )
+            made = self._recent_log_chunks.chunk_at_ordinal(ordinal)
             assert isinstance(made, NewlyWrittenChunk), "the window holds only this primary's chunks"
             source = made.encoded_bytes_or_wal_chunk
             if isinstance(source, WalChunk):
@@ -106,8 +102,6 @@ class PeerOutbox:
                         _wal_chunk_read_executor, source.read_and_encode
                     )
                     source = await threads.await_thread_result(loading)  # it borrows the WAL's descriptor
-                    if parse_chunk_metadata(before, source).position != made.position:
-                        return None
                 except Corrupt:
                     return None
             chunks.append(source)

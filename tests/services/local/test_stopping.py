@@ -3,6 +3,7 @@
 import asyncio
 import os
 import threading
+import zlib
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -123,15 +124,13 @@ def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
     pause = Pause(monkeypatch, WalChunk, "read_and_encode")
     start = empty_log_bookmark("shop")
     made = LogEntryWriter(1, start, 0, lambda: 0).create_empty_entry()
-    made = msgspec.structs.replace(
-        made,
-        encoded_bytes_or_wal_chunk=WalChunk(decode_header(made.encoded_bytes_or_wal_chunk)[0], (), (), bytes),
-    )
+    encoded = made.encoded_bytes_or_wal_chunk
+    in_wal = WalChunk(decode_header(encoded)[0], (), (), bytes, zlib.crc32(encoded))
+    made = msgspec.structs.replace(made, encoded_bytes_or_wal_chunk=in_wal)
     window = SimpleNamespace(
         first_chunk_ordinal=0,
         chunks_in_range=lambda *_: [made],
         chunk_at_ordinal=lambda _: made,
-        position_before_chunk=lambda _: start,
     )
 
     async def main():
