@@ -80,6 +80,10 @@ way *args:
 bench *args:
     uv run --locked --all-extras python -m benchmarks {{args}}
 
+# compare latency and CPU time with another installation of raylite, e.g. `just compare ../old/.venv/bin/python`
+compare *args:
+    uv run --locked --all-extras python -m benchmarks.compare {{args}}
+
 # compare the HTTP API with D1 in workerd, which `just compat` installs
 bench-http *args:
     PYTHONPATH=. uv run --locked --all-extras python -m benchmarks.http {{args}}
