@@ -320,6 +320,8 @@ class Leader:
                 self._membership_change.on_entry_appended(
                     chunk.new_members, self.chunk_window.end_chunk_ordinal, now
                 )
+        if self._append_sender.is_batch_full:
+            self._append_sender.batched_followers.clear()
         return [
             ship
             for peer in self.peers.values()
@@ -379,10 +381,11 @@ class Leader:
         )
 
     def tick(self, now: float) -> list[Effect]:
-        """Send due heartbeats, and retry overdue probes and fetches. Call this at least ten times per lease."""
+        """Send batches and due heartbeats, and retry overdue requests. Call this at least ten times per lease."""
         self._update_clock_offset(now)
         self.has_follower_low_on_space = any(peer.has_low_disk_space for peer in self.peers.values())
-        effects: list[Effect] = []
+        # This also lets the batched followers stand in for one that has stalled or failed.
+        effects: list[Effect] = [*self._append_sender.end_batch(self.peers.values(), now)]
         for peer in self.peers.values():
             if peer.is_reply_overdue(now):
                 effects.append(self._append_sender.send_log_match_probe(peer, now))
@@ -529,6 +532,8 @@ class Leader:
         for peer in self.peers.values():
             if peer.follower_member is None and peer.state is PeerReplicationState.STREAMING:
                 effects += self._append_sender.send_chunks_or_heartbeat(peer, now)
+        if not self.is_changing_members:
+            self._append_sender.start_batch(self.peers.values())
         return [*effects, *self._membership_change.on_commit_advanced()]
 
     def _on_log_mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:

@@ -152,7 +152,8 @@ class OnDemandHeartbeatLeader(Leader):
 
     def broadcast_commit_position(self, now: float) -> list[Effect]:
         """Send the commit position to the peers that lack it, without waiting for the next tick."""
-        return [
+        batches: list[Effect] = [*self._append_sender.end_batch(self.peers.values(), now)]
+        return batches + [
             self._append_sender.send_heartbeat(peer, now)
             for peer in self.peers.values()
             if peer.state is PeerReplicationState.STREAMING
@@ -195,4 +196,5 @@ class OnDemandHeartbeatLeader(Leader):
             peer.state is not PeerReplicationState.STREAMING
             or peer.sent_commit_position != self.commit_position
             or peer.has_low_disk_space
+            or peer in self._append_sender.batched_followers
         )

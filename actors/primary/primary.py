@@ -458,7 +458,7 @@ class Primary(ActorService):
         core = create_primary_state_machine(
             config,
             self._database_directory,
-            self.settings.config.lease_seconds,
+            self.settings,
             hosted=self.runs_in_host_actor,
         )
         self.replicator = Replicator(self, self, core)

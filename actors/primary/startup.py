@@ -7,6 +7,8 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+import msgspec
+
 from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.core.on_demand import HOSTED_PRIMARY_FLOW_LIMITS
 from raylite.actors.core.primary import PrimaryStateMachine
@@ -18,25 +20,33 @@ from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
-from raylite.policies.system import PrimaryConfig
+from raylite.policies.system import PrimaryConfig, Settings
+
+
+def are_followers_equally_near(settings: Settings) -> bool:
+    """Return whether all followers share one node's CPUs and disk, without simulated delays."""
+    return bool(settings.simulated_region_names) and not settings.simulates_wan_latency
 
 
 def create_primary_state_machine(
-    config: PrimaryConfig, directory: DatabaseDirectory, lease_seconds: float, *, hosted: bool
+    config: PrimaryConfig, directory: DatabaseDirectory, settings: Settings, *, hosted: bool
 ) -> PrimaryStateMachine:
     """Create a primary's replication state machine. `hosted` says whether it runs in a shared host actor.
 
     Such a primary proposes an epoch above the one that its local database file has recorded, which saves a
     round trip in the takeover.
     """
+    bounds = HOSTED_PRIMARY_FLOW_LIMITS if hosted else DEFAULT_FLOW_LIMITS
+    if are_followers_equally_near(settings):  # waking a fourth and a fifth would only delay the commit
+        bounds = msgspec.structs.replace(bounds, follower_batch_bytes=limits.FOLLOWER_BATCH_BYTES)
     core = PrimaryStateMachine(
         config.database_id,
         config.database,
         config.members,
         directory.random_directory_id,
         jitter=machine.current_machine.random(),
-        bounds=HOSTED_PRIMARY_FLOW_LIMITS if hosted else DEFAULT_FLOW_LIMITS,
-        lease_seconds=lease_seconds,
+        bounds=bounds,
+        lease_seconds=settings.config.lease_seconds,
         on_demand=hosted,
     )
     if hosted:

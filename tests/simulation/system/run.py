@@ -29,6 +29,7 @@ from tests.simulation.system.workload import (
 )
 
 from raylite.actors.core import messages as m
+from raylite.actors.primary import startup
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.system import primary_actor_name
@@ -87,6 +88,9 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
         small = {"hosts_per_node": 1, "host_capacity": 4} if "full hosts" in steps else {}
         config = msgspec.structs.replace(system.settings.config, placement="shared", **small)
         system.settings = msgspec.structs.replace(system.settings, config=config)
+    batches = Random(f"batches {system.seed}").random() < SHARE
+    steps += ["follower batches"] * batches
+    startup.are_followers_equally_near = lambda settings: batches  # each seed has its own process
     if rests:
         system.settings = msgspec.structs.replace(system.settings, hibernate_seconds=3.0)
     # A database that wakes after several followers restarted waits for the absent ones. No kinds means kills.
