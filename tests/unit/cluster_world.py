@@ -42,6 +42,9 @@ class FakeActor:
             raise Unreachable(self._name, "it does not respond")
         return ActorStatus(self._name, "primary", "enam", 1, cluster.state, idle_seconds=cluster.idle_seconds)
 
+    async def stop(self) -> None:
+        """The fake has no connections to close."""
+
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
         self._cluster.done.append(("quiesce", self._name))
         return self._cluster.settles
