@@ -17,7 +17,7 @@ from raylite.actors.ports.rpc import (
 )
 from raylite.policies import limits
 from raylite.policies.catalogue import ActorPlacement, DatabaseEntry
-from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NotPrimary, Unreachable
+from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NoQuorum, NotPrimary, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import checked_database_name
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified, with_zero_lag_if_caught_up
@@ -148,7 +148,7 @@ class DatabaseAdmin:
         seconds: float = limits.COLD_FLUSH_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> ResultT:
         """Call the primary, and retry while it moves or restarts. `request` must therefore be safe to repeat."""
-        until = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
+        until, quorum_deadline = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS, 0.0
         while True:
             actor, actor_client = (
                 (await self._locate_primary()).actor,
@@ -156,6 +156,10 @@ class DatabaseAdmin:
             )
             try:
                 return await request(make_actor_proxy(PrimaryMethods, actor_client.call, actor, seconds))
+            except NoQuorum:  # as for a query: after a stall, the followers need a moment to respond again
+                quorum_deadline = quorum_deadline or boottime() + limits.CONFIRM_SECONDS
+                if boottime() >= quorum_deadline:
+                    raise
             except (Unreachable, NotPrimary) as error:
                 is_away = isinstance(error, NotPrimary) or error.what == actor
                 if not is_away or boottime() >= until:

@@ -171,6 +171,30 @@ def run(directory: Path, case: Callable[[World], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("refusals", [2, 1000])
+def test_fork_waits_briefly_for_a_quorum(tmp_path, monkeypatch, refusals):
+    async def case(world):
+        database = open_database_handle(
+            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE_ID, "auto"), LOCAL_NODE_ID
+        )
+        await database.exec("CREATE TABLE t AS SELECT 7 AS n")
+        call, attempts = world.surroundings.call, itertools.count()
+
+        async def refusing(actor, method, *arguments, **options):
+            if method == "fork" and next(attempts) < refusals:
+                raise raylite.errors.NoQuorum("shop", 0, 3)
+            return await call(actor, method, *arguments, **options)
+
+        monkeypatch.setattr(world.surroundings, "call", refusing)
+        if refusals == 2:
+            assert await (await database.fork("copy")).prepare("SELECT n FROM t").first("n") == 7
+        else:
+            with pytest.raises(raylite.errors.NoQuorum):
+                await database.fork("copy")
+
+    run(tmp_path, case)
+
+
 def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
