@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from array import array
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Final, cast
 
 import apsw
@@ -87,7 +87,11 @@ class VectorSqlFunctions(EngineExtension):
             self._set_sql_profiling(True)
 
     def _describe_indexes_json(self) -> str:
-        with self.bypass_authorizer():
+        # The calling statement may read no table. An unfinished read keeps the catalog's queries in one snapshot.
+        with (
+            self.bypass_authorizer(),
+            closing(self._connection.execute("SELECT count(*) FROM sqlite_schema")),
+        ):
             return msgspec.json.encode(catalog.describe_indexes(self._connection)).decode()
 
     def _find_index_distance_metric(self, table: Value, column: Value) -> str | None:

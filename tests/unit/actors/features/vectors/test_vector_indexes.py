@@ -17,7 +17,7 @@ from tests.vector_data import DIMENSIONS, nearest, vectors
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS, WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.load import apply_uploaded_file
 from raylite.actors.features.files.load_state import FileLoadState
-from raylite.actors.features.vectors import schema
+from raylite.actors.features.vectors import catalog, schema
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
@@ -643,3 +643,23 @@ def test_index_whose_model_has_an_unknown_format_waits_for_training(released):
     db.settle()
     assert "format 9000" in db.indexes()[0]["problem"]
     assert recall(db, stored) == 1
+
+
+def test_list_of_indexes_comes_from_one_snapshot(tmp_path, monkeypatch):
+    """The indexer drops the table of requests, perhaps just after a reader has found that table."""
+    db, has_table = Database(tmp_path / "db"), catalog.has_table
+    db.rows("CREATE TABLE docs (name, e)")
+    db.request(VectorIndexRequest("docs", "e", "cosine", DIMENSIONS))
+    reader = Engine.open_primary_reader(str(db.path), extensions=READ_CONNECTION_EXTENSIONS)
+
+    def build_after_the_check(connection, name):
+        found = has_table(connection, name)
+        if connection is reader.connection and name == INDEX_DDL_REQUESTS_TABLE:
+            db.settle()
+        return found
+
+    monkeypatch.setattr(catalog, "has_table", build_after_the_check)
+    with closing(db.engine), closing(reader):
+        for is_building in (True, False):
+            [(listed,)] = db.rows("SELECT raylite_vector_indexes()", engine=reader)
+            assert [one["building"] for one in json.loads(listed)] == [is_building]
