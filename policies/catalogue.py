@@ -132,7 +132,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         """Return a copy of this catalogue entry that assigns its primary and replicas to host actors.
 
         A host actor is a Ray actor that runs many databases. `hosts` maps the name of a primary or replica to
-        that of its host actor. If it omits the primary, all assignments are cleared. Otherwise, an omitted
+        the name of its host actor. If it omits the primary, all assignments are cleared. Otherwise, an omitted
         replica starts only when a session first reads in its region.
         """
         primary = primary_actor_name(self.name)

@@ -73,7 +73,7 @@ def runtime_env_actor_options() -> dict[str, Any]:
 
 
 def runtime_env_for_raylite_actors(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:
-    """Return the `runtime_env` for raylite's actors: that of the job, without `working_dir` and `py_modules`.
+    """Return the `runtime_env` for raylite's actors: the job's own, without `working_dir` and `py_modules`.
 
     Those two fields are kept if another field may refer to their files, or if `needs_files()` says that
     raylite itself needs them.

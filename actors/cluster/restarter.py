@@ -126,7 +126,7 @@ RAY_RESTARTER_BACKEND: Final[RestarterBackend] = RayRestarterBackend()
 
 @lru_cache(maxsize=64)
 def _cached_ray_actor_class(kind: type) -> Any:
-    """Return `ray.remote(kind)`, cached because each call adds a copy of the class to the GCS for good."""
+    """Return `ray.remote(kind)`, cached because each call adds a permanent copy of the class to the GCS."""
     return ray.remote(kind)
 
 

@@ -217,7 +217,7 @@ class ArchiveManager:
         """Upload a snapshot of the live database, and resume log uploads from there. Nothing is deleted.
 
         If the archive holds conflicting histories, a restore uses the one with the highest epoch. This
-        primary's epoch must therefore exceed that of any conflicting entry.
+        primary's epoch must therefore exceed the epoch of any conflicting entry.
         """
         async with _temporary_folder(self._primary_directory) as folder:
             taken = await take_snapshot()

@@ -42,7 +42,7 @@ class BusyDatabaseTracker:
     def record_query_rates(self, busy: Iterable[tuple[str, float]], now: float) -> None:
         """Record the queries per second that a host actor reported for its primaries and replicas.
 
-        A database's rate is that of its busiest primary or replica.
+        A database's rate is the rate of its busiest primary or replica.
         """
         self._busy_periods = {
             name: one

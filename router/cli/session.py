@@ -122,7 +122,7 @@ class CliSession:
         return background.run(self._fetch_system_status())
 
     def status_with_busiest_databases(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
-        """Return the system's status, including that of the busiest databases in shared host actors.
+        """Return the system's status, including the busiest databases in shared host actors.
 
         A host actor runs the primaries and replicas of many databases. It reports only its busiest ones whose
         database name matches the GLOB `pattern`, and those of the databases in `names`.

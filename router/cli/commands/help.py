@@ -51,7 +51,7 @@ class Command(click.Command):
         self.help_glossaries = help_glossaries or {}
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the start of `--help`: the command's description, then that of each positional argument."""
+        """Write the start of `--help`: the command's description, then the help for each positional argument."""
         super().format_help_text(ctx, formatter)
         arguments = [parameter for parameter in self.params if isinstance(parameter, Argument)]
         _write_definition_list(
