@@ -276,11 +276,14 @@ def test_number_of_cursors_is_limited(database: Database, monkeypatch: pytest.Mo
         database.prepare(ALL).stream()
 
 
-def test_disk_space_of_cursors_is_limited(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_space_of_cursors_is_limited(
+    served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with database.transaction() as transaction, monkeypatch.context() as patch:
         patch.setattr(limits, "CURSOR_BYTES", 2 * limits.CURSOR_BATCH_BYTES)
         with pytest.raises(LimitExceeded, match="unread rows"):
             transaction.prepare(WIDE).stream()
+    eventually(partial(is_released, served))  # until then, the failed cursor's batches count as unread
     free = limits.CURSOR_FREE_BYTES + 2 * limits.CURSOR_BATCH_BYTES
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
     with database.transaction() as transaction, pytest.raises(StorageFull):
