@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.platform import machine
+from raylite.actors.replica.wal_checksums import fill_frame_checksums
 from raylite.actors.replica.wal_index import WalIndex, WalIndexHeader
 from raylite.actors.storage.files import WalFileOperations
 from raylite.actors.storage.wal_format import (
@@ -21,7 +22,6 @@ from raylite.actors.storage.wal_format import (
     ByteOrder,
     Checksum,
     WalHeader,
-    fill_frame_checksums,
     frame_offset,
     native_byte_order,
 )
