@@ -362,7 +362,9 @@ ROUTING_LAG_MS = 5000.0
 
 # Files
 SEGMENT_BYTES = 64 << 20
-"""Step in which a follower preallocates its journal."""
+"""Largest step in which a follower preallocates its journal."""
+FIRST_SEGMENT_BYTES = 8 << 20
+"""First step in which a follower preallocates its journal. Each further step is twice as large."""
 QUARANTINE_BYTES = 1 << 30
 """Maximum size of the corrupt journal files that a follower keeps for inspection."""
 QUARANTINE_FILES = 256

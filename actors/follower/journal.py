@@ -51,7 +51,7 @@ from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.storage.files import FileSystem, RealFileSystem
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
-from raylite.policies.limits import DIRECTORY_LOCK_WAIT_SECONDS, SEGMENT_BYTES
+from raylite.policies.limits import DIRECTORY_LOCK_WAIT_SECONDS, FIRST_SEGMENT_BYTES, SEGMENT_BYTES
 
 SEGMENT_TO_RESERVED_SPACE_RATIO = 64
 """The last 1/64 of a journal segment is reserved for small writes and compaction, in case the disk fills up."""
@@ -131,7 +131,12 @@ class Journal:
                 _truncate_previous_segment(files, directory, new_segment)
             if recovery.found_corruption:  # before the new segment records that logs are discarded
                 quarantine.quarantine_journal_files(files, directory)
-            current = _create_segment_after_recovery(files, directory, new_segment, segment_bytes)
+            current = _create_segment_after_recovery(
+                files,
+                directory,
+                new_segment,
+                _segment_bytes_after(new_segment.previous_segment_end_offset, segment_bytes),
+            )
             log_checkpoint.preallocate_next_checkpoint(files, directory)
             undo.pop_all()
         return cls(
@@ -233,7 +238,7 @@ class Journal:
         ):
             with self._mark_broken_on_error("journal preallocation failed"):
                 self._is_next_segment_preallocated = segments.preallocate_next_segment(
-                    self._file_system, self._directory, self._segment_capacity_bytes
+                    self._file_system, self._directory, self._next_segment_bytes
                 )
             self.has_disk_space = self._is_next_segment_preallocated
 
@@ -241,8 +246,12 @@ class Journal:
     def _is_segment_nearly_full(self) -> bool:
         return (
             self._current_segment.capacity_bytes - self._current_segment.end_offset
-            < self._segment_capacity_bytes // 4
+            < self._next_segment_bytes // 4
         )
+
+    @property
+    def _next_segment_bytes(self) -> int:
+        return _segment_bytes_after(self._current_segment.capacity_bytes, self._segment_capacity_bytes)
 
     def read_chunk(self, location: JournalRecordLocation) -> bytes:
         """Return the encoded chunk at this location. Raise `Corrupt` if it differs from what was written."""
@@ -357,7 +366,7 @@ class Journal:
             old.end_offset,
             old.database_count_in_segment,
         )
-        needed = max(self._segment_capacity_bytes, FIRST_RECORD_OFFSET + size + SYNC_MARK_RECORD.size_bytes)
+        needed = max(self._next_segment_bytes, FIRST_RECORD_OFFSET + size + SYNC_MARK_RECORD.size_bytes)
         try:
             descriptor = segments.create(self._file_system, self._directory, header, b"", [needed])
         except StorageFull:
@@ -413,6 +422,11 @@ class Journal:
         """
         self._failure_reason = f"{what}: {describe_exception(error)}"
         return StorageFailed(str(self._directory), self._failure_reason)
+
+
+def _segment_bytes_after(previous_bytes: int, max_bytes: int) -> int:
+    """Return the size of a new segment. Sizes double, so that a journal with few writes takes little space."""
+    return min(max(2 * previous_bytes, FIRST_SEGMENT_BYTES), max_bytes)
 
 
 def _corrupt_record_error(location: JournalRecordLocation, reason: str) -> Corrupt:
