@@ -234,6 +234,7 @@ class Follower(ActorService):
     async def _run_tick_loop(self, logs: LogStore) -> None:
         while True:
             logs.tick(boottime())
+            await logs.wait_until_tick_is_needed()
             await asyncio.sleep(TICK_INTERVAL_SECONDS)
 
     def _disk_space_problems(self) -> list[str]:
@@ -243,7 +244,7 @@ class Follower(ActorService):
         if self._log_store is None or self._log_store.has_disk_space:
             return []
         return [
-            f"the disk of {self._journal_directory} has no space for the next {limits.SEGMENT_BYTES >> 20} MiB of "
+            f"the disk of {self._journal_directory} has no space for the next segment of "
             "the journal. A database rejects writes when fewer than a quorum of its followers have space. "
             f"{_DISK_FULL_ADVICE_TEXT}"
         ]

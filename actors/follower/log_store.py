@@ -141,6 +141,7 @@ class LogStore:
         )
         self._next_segment_deletion_at = self._next_segment_preallocation_at = 0.0
         self._segment_scan_lock = asyncio.Lock()
+        self._tick_needed = asyncio.Event()
 
     @property
     def has_disk_space(self) -> bool:
@@ -261,6 +262,7 @@ class LogStore:
                     self._logs_expecting_heartbeats[log.database_id] = log
                 elif isinstance(payload, m.EpochPromiseRequest) and log.has_promise_awaiting_lease_expiry:
                     self._databases_with_deferred_promise.add(log.database_id)
+                    self._tick_needed.set()
         except StorageFull as error:
             self.disk_full_error = error
             return core.disk_full_reply(payload) or error_to_failure(error)
@@ -316,6 +318,18 @@ class LogStore:
                 now + limits.JOURNAL_CLEANUP_INTERVAL_SECONDS,
             )
             self._delete_unneeded_segments()
+
+    async def wait_until_tick_is_needed(self) -> None:
+        """Wait for a write or a deferred promise, but at most until the journal's periodic maintenance is due."""
+        journal = self.journal
+        if self._databases_with_deferred_promise or journal.needs_sync_mark or journal.has_unsynced_records:
+            return
+        self._tick_needed.clear()
+        timer = self._loop.call_later(limits.JOURNAL_CLEANUP_INTERVAL_SECONDS, self._tick_needed.set)
+        try:
+            await self._tick_needed.wait()
+        finally:
+            timer.cancel()
 
     def _delete_unneeded_segments(self) -> None:
         """Delete the segments that no log needs."""
@@ -441,6 +455,7 @@ class LogStore:
         try:
             if self.journal.has_unsynced_records:
                 self.journal.sync()
+                self._tick_needed.set()  # for the sync mark
         except StorageFailed as error:
             self._crash_follower(error)
             return
