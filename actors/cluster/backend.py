@@ -66,13 +66,13 @@ class RayConnection:
         recorded.raise_if_processes_remain(path)
         return False
 
-    def connect(self, address: str | None, path: Path, cold: str = "") -> None:
+    def connect(self, address: str | None, path: Path, cold: str = "", *, dashboard: bool = True) -> None:
         """Connect this process to Ray unless it is connected already. Remember the cluster's name and address."""
         if not nodes.is_connected():
-            self._init_ray(address or os.environ.get("RAY_ADDRESS"), path, cold)
+            self._init_ray(address or os.environ.get("RAY_ADDRESS"), path, cold, dashboard)
         self._cluster_name, self._cluster_address = nodes.cluster_name(), nodes.address()
 
-    def _init_ray(self, address: str | None, path: Path, cold: str) -> None:
+    def _init_ray(self, address: str | None, path: Path, cold: str, dashboard: bool) -> None:
         system.check_not_ray_client(address or "")
         self._owns_ray_connection = True
         recorded = system.read_cluster_file(path)
@@ -93,10 +93,10 @@ class RayConnection:
             self._locked_data_directory = directory
             if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
                 recorded.raise_if_processes_remain(path)
-        self._start_local_ray_node()
+        self._start_local_ray_node(dashboard)
 
-    def _start_local_ray_node(self) -> None:
-        system.connect_or_start_ray("local")
+    def _start_local_ray_node(self, dashboard: bool) -> None:
+        system.connect_or_start_ray("local", dashboard=dashboard)
         self._started_ray_node_join_info = system.ClusterFile(
             nodes.address(), ray_private.cluster_auth_token(), (), python_prefix=sys.prefix
         )

@@ -1,11 +1,13 @@
-"""Keep the Ray nodes that raylite starts local: loopback addresses, and no usage statistics."""
+"""Configures the Ray nodes that raylite starts: loopback addresses, no usage statistics, and a fast start."""
 
 from __future__ import annotations
 
 import ipaddress
 import os
+import platform
 import re
 import socket
+import subprocess
 import sys
 from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager
@@ -18,6 +20,7 @@ LOOPBACK_IP = "127.0.0.1"
 NODE_IP_ENV_VAR = "RAYLITE_NODE_IP"
 _MULTI_NODE_ENV_VAR = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # despite its name, Ray reads it on Linux too
 _ZERO_PADDED_LOOPBACK_IP = "127.0.0.01"
+_DEFAULT_DASHBOARD_PORTS = range(8265, 8316)
 RAY_COMMAND = (sys.executable, "-c", f"from {__name__} import main; main()")
 """The command line that runs Ray's CLI with raylite's changes to the dashboard's and the raylet's commands."""
 
@@ -46,6 +49,16 @@ def _is_own_address(text: str) -> bool:
     except (ValueError, OSError):
         return False
     return not (address.is_unspecified or address.is_multicast)
+
+
+def is_port_free(host: str, port: int) -> bool:
+    """Return whether a server could listen on this port, on both `host` and loopback."""
+    try:
+        for address in {host, LOOPBACK_IP}:
+            socket.create_server((address, port)).close()
+    except OSError:
+        return False
+    return True
 
 
 def env_vars_for_node_ip(ip: str) -> dict[str, str]:
@@ -137,7 +150,33 @@ def patch_ray_process_commands() -> AbstractContextManager[None]:
     )
 
 
+def _add_fork_server(command: list[str]) -> list[str]:
+    """Return the raylet's command line, changed so that `fork_server.py` starts the workers."""
+    sockets = [part.partition("=")[2] for part in command if part.startswith("--raylet_socket_name=")]
+    if platform.system() != "Linux" or not sockets:  # macOS's system libraries do not survive a fork
+        return command
+    client = [sys.executable, "-S", "-P", str(Path(__file__).with_name("fork_client.py"))]
+    path, option = f"{sockets[0]}.fork", "--python_worker_command="
+    wrapper = subprocess.list2cmdline([*client, "worker", path])
+    return [*client, "raylet", path, *(part.replace(option, f"{option}{wrapper} ") for part in command)]
+
+
+def _first_free_dashboard_port() -> int:
+    ports = _DEFAULT_DASHBOARD_PORTS
+    return next((port for port in ports if is_port_free(LOOPBACK_IP, port)), ports[0])
+
+
+@contextmanager
+def fast_start() -> Generator[None]:
+    """Let a node that starts inside the block fork its workers, and start its dashboard in the background."""
+    with (
+        ray_private.patch_process_commands(raylet=_add_fork_server),
+        ray_private.skip_dashboard_wait(_first_free_dashboard_port),
+    ):
+        yield
+
+
 def main() -> None:
     """Run Ray's command line."""
-    with patch_ray_process_commands():
+    with patch_ray_process_commands(), fast_start():
         ray_private.run_ray_cli()

@@ -11,7 +11,7 @@ import json
 import re
 import sys
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
@@ -23,6 +23,13 @@ from raylite.policies.system import RAY_NAMESPACE
 
 _GCS_KV_NAMESPACE: Final = RAY_NAMESPACE.encode()
 _FIXED_REMOTE_FUNCTION_UUID: Final = UUID(int=0)
+_LAZY_WORKER_IMPORTS: Final = (
+    "ray._common.usage.usage_lib",
+    "ray._common.pydantic_compat",
+    "pydantic.v1.fields",
+    "starlette.datastructures",
+)
+"""What every worker imports before its first task, except for pyarrow, which starts threads."""
 
 
 @cache
@@ -254,6 +261,65 @@ def patch_process_commands(**adjustments: Callable[[list[str]], list[str]]) -> G
         yield
     finally:
         services.start_ray_process = start
+
+
+class _DashboardSpawned(BaseException):
+    """Ends Ray's `start_api_server` before it waits. That function catches every `Exception`."""
+
+
+@contextmanager
+def skip_dashboard_wait(default_port: Callable[[], int]) -> Generator[None]:
+    """Keep a node that starts inside the block from waiting for its dashboard.
+
+    With `include_dashboard=False`, start no dashboard process. Ray would start one for usage statistics.
+
+    Args:
+        default_port: Returns the port that the dashboard will choose, if Ray was given none.
+    """
+    services = _import_private_ray_module("ray._private.services")
+    start_dashboard = services.start_api_server
+
+    def start(is_included: bool | None, raises: bool, host: str, *args: object, **options: object) -> object:
+        if is_included is False:
+            return "", None
+        address, spawn = f"{host}:{options.get('port') or default_port()}", services.start_ray_process
+
+        def spawn_and_leave(*args: object, **options: object) -> None:
+            raise _DashboardSpawned(spawn(*args, **options))
+
+        services.start_ray_process = spawn_and_leave
+        try:
+            return start_dashboard(is_included, raises, host, *args, **options)
+        except _DashboardSpawned as spawned:
+            return address, spawned.args[0]
+        finally:
+            services.start_ray_process = spawn
+
+    services.start_api_server = start
+    try:
+        yield
+    finally:
+        services.start_api_server = start_dashboard
+
+
+def exit_with_parent() -> None:
+    """Have Linux kill this process when its parent exits. Children do not inherit this."""
+    _import_private_ray_module("ray._private.utils").set_kill_on_parent_death_linux()
+
+
+def load_worker_entry_point() -> Callable[[], Callable[[], None]]:
+    """Return a function that registers this process as the Ray worker of `sys.argv`, and returns its main loop."""
+    initialize = _import_private_ray_module("ray._private.workers.default_worker").initialize_default_worker
+    for name in _LAZY_WORKER_IMPORTS:
+        with suppress(ImportError):
+            importlib.import_module(name)
+
+    def register() -> Callable[[], None]:
+        reread_auth_token()  # and the job's id, which the raylet passes in the environment
+        main_loop: Callable[[], None] = initialize()[1].main_loop
+        return main_loop
+
+    return register
 
 
 def has_node_started(temp_dir: str) -> bool:

@@ -174,10 +174,11 @@ def check_not_ray_client(address: str = "") -> None:
         )
 
 
-def connect_or_start_ray(address: str) -> None:
+def connect_or_start_ray(address: str, *, dashboard: bool = True) -> None:
     """Connect to the Ray cluster at `address`, or start a node if the address is "local".
 
-    Raise `Unreachable` if the connection fails or the node does not start.
+    `dashboard` says whether a new node runs Ray's dashboard. Raise `Unreachable` if the connection fails or the node
+    does not start.
     """
     check_not_ray_client(address)
     for name, value in RAY_NODE_ENVIRONMENT_VARIABLES.items():
@@ -188,9 +189,11 @@ def connect_or_start_ray(address: str) -> None:
         with (
             ray_node.make_ray_accept_node_ip(ip),
             ray_node.patch_ray_process_commands(),
+            ray_node.fast_start(),
             uv_run.disable_uv_env_upload(),
         ):
-            _connect(address, {"object_store_memory": RAY_OBJECT_STORE_BYTES, "_node_ip_address": ip})
+            options = {"object_store_memory": RAY_OBJECT_STORE_BYTES, "_node_ip_address": ip}
+            _connect(address, options if dashboard else options | {"include_dashboard": False})
     elif ray_node.is_zero_padded_loopback(address) or _is_loopback_only(address):
         with ray_node.make_ray_accept_node_ip(
             ray_node.LOOPBACK_IP

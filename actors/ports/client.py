@@ -91,7 +91,7 @@ class RayBackend(ClusterBackend, Protocol):
             Unreachable: The recorded cluster still has processes, but does not respond.
         """
 
-    def connect(self, address: str | None, path: Path, cold: str = "") -> None:
+    def connect(self, address: str | None, path: Path, cold: str = "", *, dashboard: bool = True) -> None:
         """Connect this process to Ray, and start a local Ray node if there is no cluster. See `raylite.init`."""
 
     def settings_of_running_system(self) -> Settings | None:

@@ -40,6 +40,7 @@ def init(
     retention: float = 0,
     settings: Mapping[str, float | str] | Config | None = None,
     placement: str | None = None,
+    dashboard: bool = True,
 ) -> None:
     """Connect this process to raylite, and start raylite if it is not running. Do nothing if already connected.
 
@@ -69,6 +70,8 @@ def init(
         placement: Where databases run, unless they have their own placement: `"dedicated"` in their own Ray actors,
             `"shared"` in hosts, or `"auto"` in either. This is the setting `placement`, and it takes precedence over
             the value in `settings`. The default is the previous setting, or `"auto"` on the first start.
+        dashboard: Whether an embedded Ray node runs Ray's dashboard, which starts in the background. Without it, the
+            node needs less memory, but Ray's job and state APIs do not work.
 
     Raises:
         Unreachable: The Ray cluster or raylite did not respond.
@@ -90,7 +93,15 @@ def init(
         raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
     path = data_directory(data_dir) if data_dir else None
     options = InitOptions(
-        address, path, regions, wan, cold, hibernate, retention, setting_overrides(settings, placement)
+        address,
+        path,
+        regions,
+        wan,
+        cold,
+        hibernate,
+        retention,
+        setting_overrides(settings, placement),
+        dashboard,
     )
     with process.connect_disconnect_lock:
         if process.settings is not None and process.is_connected:
@@ -158,7 +169,7 @@ def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> Ra
     ):  # Ray's threads outlive `ray.shutdown()`, but not a fork
         raise NotAllowed(*USED_AFTER_FORK_ERROR_ARGS)
     ray = process.backend = backends.load_ray_backend()
-    ray.connect(address, path, options.cold_storage_location)
+    ray.connect(address, path, options.cold_storage_location, dashboard=options.dashboard)
     postpone_ray_shutdown()
     process.pid_that_joined_system = process.pid_that_connected_to_ray = os.getpid()
     process.init_options = options

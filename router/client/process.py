@@ -32,6 +32,7 @@ class InitOptions:
     hibernate_after_idle_seconds: float = limits.HIBERNATE_SECONDS
     history_retention_days: float = 0
     setting_overrides: Mapping[str, Any] = field(default_factory=dict)
+    dashboard: bool = True
 
 
 class ClientProcessState:

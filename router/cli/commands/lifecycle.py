@@ -83,6 +83,11 @@ from raylite.router.cli.printing.wording import count_with_noun
     metavar="PORT",
     help="Also start the D1-compatible HTTP API on 127.0.0.1:PORT. See `raylite serve`.",
 )
+@click.option(
+    "--no-dashboard",
+    is_flag=True,
+    help="Start the Ray head node without Ray's dashboard. This saves memory, but `ray job submit` needs it.",
+)
 @data_dir_option
 @json_option
 def up(
@@ -94,6 +99,7 @@ def up(
     mode: str | None,
     assignments: tuple[str, ...],
     port: int | None,
+    no_dashboard: bool,
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
@@ -117,7 +123,14 @@ def up(
     overrides = parse_setting_overrides(assignments, mode)
     is_default = click.get_current_context().get_parameter_source("hibernate") is ParameterSource.DEFAULT
     found = cluster.start_raylite_system(
-        data_dir, regions, cold, None if is_default else hibernate, retention, wan=wan, overrides=overrides
+        data_dir,
+        regions,
+        cold,
+        None if is_default else hibernate,
+        retention,
+        wan=wan,
+        overrides=overrides,
+        dashboard=not no_dashboard,
     )
     if port is not None:
         with open_cli_session(data_dir):
@@ -125,7 +138,7 @@ def up(
     if not as_json and not found["started"]:
         found["started"] = "no (raylite is already running and keeps its settings)"
     output.print_key_value_pairs(found, as_json=as_json)
-    if not as_json and "token" in found:
+    if not as_json and "dashboard" in found:
         output.print_note(
             "To submit Ray jobs, set RAY_ADDRESS to the dashboard URL, RAY_AUTH_MODE to `token` and RAY_AUTH_TOKEN to "
             "the token."

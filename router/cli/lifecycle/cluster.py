@@ -7,7 +7,6 @@ import random
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -128,6 +127,7 @@ def start_raylite_system(
     *,
     wan: bool,
     overrides: Mapping[str, float | str] | None = None,
+    dashboard: bool = True,
 ) -> dict[str, object]:
     """Start raylite on a data directory unless it is running, and return the cluster's details to print.
 
@@ -140,6 +140,8 @@ def start_raylite_system(
     data_format.check_stored_format_versions(path, cold_location.absolute_cold_storage_address(cold))
     recorded = find_running_cluster(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
+        if recorded.dashboard and not dashboard:
+            raise NotAllowed("--no-dashboard while the dashboard is running", "Run `raylite down` first.")
         _report_cold_storage_problems(_check_cluster_matches_options(recorded, options), cold)
         return _cluster_details_for_display(path, recorded, started=False)
     if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
@@ -167,7 +169,7 @@ def start_raylite_system(
         # A head node that this command started shares its environment, so only other clusters need the check.
         return is_new, cold_check.find_cold_storage_problems(settings) if "RAY_ADDRESS" in os.environ else []
 
-    _, (is_new, problems) = _start_cluster(path, regions, "Starting raylite", start)
+    _, (is_new, problems) = _start_cluster(path, regions, "Starting raylite", start, dashboard=dashboard)
     _report_cold_storage_problems(problems, cold)
     return _cluster_details_for_display(path, system.read_cluster_file(path), started=is_new)
 
@@ -217,7 +219,9 @@ def _cluster_details_for_display(
     assert found is not None, "it was recorded"
     facts: dict[str, object] = {"address": found.address, "data": str(path), "started": started}
     if found.dashboard:
-        facts |= {"dashboard": found.dashboard, "token": found.token}
+        facts["dashboard"] = found.dashboard
+    if found.pids:
+        facts["token"] = found.token
     return facts
 
 
@@ -321,7 +325,7 @@ def find_running_cluster(path: Path) -> system.ClusterFile | None:
 
 
 def _start_cluster(
-    path: Path, regions: str, what: str, start: SystemStartFunction[ResultT]
+    path: Path, regions: str, what: str, start: SystemStartFunction[ResultT], *, dashboard: bool = True
 ) -> tuple[str, ResultT]:
     """Start a head node, or join the cluster at RAY_ADDRESS, and call `start` to start raylite's actors.
 
@@ -341,7 +345,7 @@ def _start_cluster(
             DataDirectory(
                 path
             ).wait_until_journals_unlocked()  # a cluster that holds them keeps its cluster.json
-            found = start_ray_head_node(path)
+            found = start_ray_head_node(path, dashboard)
             undo.callback(_stop_head_and_remove_cluster_file, path, found)
             system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
             return found
@@ -355,7 +359,20 @@ def _start_cluster(
 
         done = _run_while_connected_to_ray(path, enter, work)
         undo.pop_all()
+        if (started := system.read_cluster_file(path)) is not None and started.dashboard:
+            step("waiting for Ray's dashboard")
+            _wait_for_dashboard(started.dashboard)
     return done
+
+
+def _wait_for_dashboard(url: str) -> None:
+    """Wait until the dashboard listens, so that the next command can submit a job. Queries work in the meantime."""
+    deadline = time.monotonic() + limits.PROCESS_START_TIMEOUT_SECONDS
+    while not system.is_listening(url.removeprefix("http://")):
+        if time.monotonic() > deadline:
+            warnings.warn(f"raylite is running, but Ray's dashboard did not start at {url}.", stacklevel=1)
+            return
+        time.sleep(PROCESS_POLL_INTERVAL_SECONDS)
 
 
 @contextmanager
@@ -417,7 +434,7 @@ _LONGEST_RAY_SOCKET_SUBPATH_BYTES = 87
 """The length of Ray's longest socket path within the temporary directory: `raylite-*/session_*/sockets/NAME`."""
 
 
-def start_ray_head_node(data_dir: Path) -> ClusterFile:
+def start_ray_head_node(data_dir: Path, with_dashboard: bool = True) -> ClusterFile:
     """Run `ray start --head --block` in a new process session. Raise `Unreachable` if the head node does not start.
 
     The node gets its own temporary directory, token and free ports, so it does not disturb other Ray clusters here.
@@ -436,6 +453,7 @@ def start_ray_head_node(data_dir: Path) -> ClusterFile:
         f"--dashboard-agent-grpc-port={ports[4]}", f"--metrics-export-port={ports[5]}",
         f"--runtime-env-agent-port={ports[6]}",
         f"--temp-dir={temp_dir}", f"--object-store-memory={RAY_OBJECT_STORE_BYTES}", "--disable-usage-stats",
+        *(() if with_dashboard else ("--include-dashboard=false",)),
     ]  # fmt: skip
     environment = (
         RAY_NODE_ENVIRONMENT_VARIABLES | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
@@ -447,7 +465,7 @@ def start_ray_head_node(data_dir: Path) -> ClusterFile:
         )
     address, dashboard = (
         ray_node.zero_pad_loopback_ip(f"{host}:{ports[0]}"),
-        f"http://{ray_node.LOOPBACK_IP}:{ports[1]}",
+        f"http://{ray_node.LOOPBACK_IP}:{ports[1]}" if with_dashboard else "",
     )
     cluster = ClusterFile(
         address, token, (process.pid,), temp_dir, dashboard=dashboard, python_prefix=sys.prefix
@@ -503,22 +521,12 @@ def find_free_ports(count: int, host: str = ray_node.LOOPBACK_IP) -> list[int]:
     assign to another socket in the meantime.
     """
     candidates = random.SystemRandom().sample(_HEAD_NODE_PORT_RANGE, _MAX_PORT_PROBES)
-    ports = list(islice((port for port in candidates if _is_port_free(host, port)), count))
+    ports = list(islice((port for port in candidates if ray_node.is_port_free(host, port)), count))
     if len(ports) < count:
         raise Error(
             f"There are too few free ports from {_HEAD_NODE_PORT_RANGE[0]} to {_HEAD_NODE_PORT_RANGE[-1]} on {host}."
         )
     return ports
-
-
-def _is_port_free(host: str, port: int) -> bool:
-    try:
-        for address in {host, ray_node.LOOPBACK_IP}:
-            with socket.socket() as probe:
-                probe.bind((address, port))
-    except OSError:
-        return False
-    return True
 
 
 def descendant_pids(pid: int) -> Iterator[int]:

@@ -81,7 +81,7 @@ def test_failed_reconnection_keeps_the_options_until_shutdown(ray, tmp_path, mon
     raylite.init(HEAD, data_dir=tmp_path)
     ray.shutdown()
     monkeypatch.setattr(
-        backends.load_ray_backend(), "_start_local_ray_node", lambda: ray.connect("embedded", {})
+        backends.load_ray_backend(), "_start_local_ray_node", lambda _: ray.connect("embedded", {})
     )
     with monkeypatch.context() as outage:
         outage.setattr(nodes, "connect", Mock(side_effect=ConnectionError))
