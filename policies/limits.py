@@ -154,8 +154,10 @@ BLOCKING_SOCKET_READ_TIMEOUT_SECONDS = 1.0
 
 The event loop, which can retry, then takes over the read.
 """
-MAX_IDLE_BLOCKING_SOCKETS = 32
-"""Maximum number of idle blocking sockets that a client keeps to one actor."""
+BLOCKING_WRITE_WAIT_SECONDS = 0.05
+"""Time that a thread waits for a write on a blocking socket, before the event loop takes over the wait."""
+MAX_BLOCKING_SOCKETS = 32
+"""Number of blocking sockets to one actor at which a client sends further queries through its event loop."""
 READ_ATTEMPT_SECONDS = 5.0
 """Time without a response after which the client also sends a read to another replica or the primary."""
 ROUTE_LOOKUP_TIMEOUT_SECONDS = 1.0

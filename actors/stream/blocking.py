@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import weakref
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime, describe_exception
@@ -30,7 +31,8 @@ _RECV_BUFFER_BYTES = 1 << 16
 class BlockingConnection:
     """An authenticated blocking connection to one actor, with one query in flight at a time.
 
-    Any error closes it, so that a late response is never taken for the response to the next query.
+    Attributes:
+        is_idle: Whether every query has its response. Only then may another query be sent.
     """
 
     def __init__(
@@ -57,7 +59,7 @@ class BlockingConnection:
         except OSError as error:
             raise Unreachable(str(endpoint), f"could not connect: {describe_exception(error)}") from error
         with contextlib.ExitStack() as undo:
-            undo.callback(self.close)
+            undo.callback(lambda: self._socket.close())  # noqa: PLW0108 - TLS replaces the socket
             try:
                 set_dead_peer_timeout(self._socket)
                 if unix_socket is None:
@@ -72,52 +74,67 @@ class BlockingConnection:
                 raise Unreachable(str(endpoint), f"could not connect: {describe_exception(error)}") from error
             undo.pop_all()
         self._frame_parser.max_frame_bytes = limits.MAX_FRAME_BYTES
+        self.is_idle = True
+        weakref.finalize(self, self._socket.close).atexit = False  # exit handlers may still run queries
 
-    def request(self, query: Query, seconds: float) -> Answer | Failure:
-        """Send a query, block until its response arrives, and return the response.
-
-        Raises `NoReply` if none arrives within `seconds`, and `ParameterError` if the query's parameters
-        cannot be encoded.
-        """
+    def send(self, query: Query, seconds: float) -> None:
+        """Send a query within `seconds`. After any error but `NoReply`, the actor has not received it."""
         if os.getpid() != self._creator_pid:
             raise Unreachable(
                 self._actor_name,
                 "the connection cannot be used, because it was opened before this process forked",
             )
+        request = bytearray()
+        size = append_message_frame(request, REQUEST_FRAME_KIND, self._last_request_number + 1, query)
+        if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
+            raise LimitExceeded(
+                "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
+            )
+        self.is_idle = False
         self._last_request_number += 1
+        if self._simulated_delay_seconds:
+            machine.current_machine.sleep(self._simulated_delay_seconds)
+        try:
+            self._socket.settimeout(seconds)
+            self._socket.sendall(request)
+        except OSError as error:
+            raise self._no_reply_error(error) from error
+
+    def receive(self, seconds: float) -> Answer | Failure | None:
+        """Return the response to the query, or raise `NoReply`.
+
+        Return None if the response is still incomplete after `seconds`. A later call continues to wait for it.
+        """
         self._deadline = boottime() + seconds
-        with contextlib.ExitStack() as undo:
-            undo.callback(self.close)
-            request = bytearray()
-            size = append_message_frame(request, REQUEST_FRAME_KIND, self._last_request_number, query)
-            if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
-                raise LimitExceeded(
-                    "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
+        try:
+            frame = self._read_frame()
+            response = decode_wire_message(frame.payload)
+            is_reply = frame.kind == REPLY_FRAME_KIND and frame.request_number == self._last_request_number
+            if not is_reply or not isinstance(response, (Answer, Failure)):
+                raise ProtocolViolation(
+                    f"expected the response to the query, received a frame of kind {frame.kind}"
                 )
-            if self._simulated_delay_seconds:
-                machine.current_machine.sleep(self._simulated_delay_seconds)
-            try:
-                self._socket.settimeout(seconds)
-                self._socket.sendall(request)
-                frame = self._read_frame()
-                response = decode_wire_message(frame.payload)
-                if (frame.kind, frame.request_number) != (
-                    REPLY_FRAME_KIND,
-                    self._last_request_number,
-                ) or not isinstance(response, Answer | Failure):
-                    raise ProtocolViolation(
-                        f"expected the response to the query, received a frame of kind {frame.kind}"
-                    )
-            except (OSError, ProtocolViolation) as error:
-                raise NoReply(
-                    self._actor_name, f"no reply to the query arrived ({describe_exception(error)})"
-                ) from error
-            undo.pop_all()
+        except TimeoutError:
+            return None
+        except (OSError, ProtocolViolation) as error:
+            raise self._no_reply_error(error) from error
+        self.is_idle = True
         return response
 
-    def close(self) -> None:
-        """Close the socket. The call is idempotent."""
-        self._socket.close()
+    def shut_down(self) -> None:
+        """End the connection, and wake a thread that waits on it. Any thread may call this, repeatedly.
+
+        The descriptor stays open until this object is collected, so that such a thread never uses a reused one.
+        """
+        if os.getpid() == self._creator_pid:
+            with contextlib.suppress(
+                OSError
+            ):  # `SSLSocket.shutdown` would switch the other thread to plain text
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+
+    def _no_reply_error(self, cause: Exception) -> NoReply:
+        self.shut_down()
+        return NoReply(self._actor_name, f"no reply to the query arrived ({describe_exception(cause)})")
 
     def _read_frame(self) -> Frame:
         """Read the next frame before the deadline."""

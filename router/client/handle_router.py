@@ -162,7 +162,7 @@ class _AttachOnFirstUseTransport:
     def send_if_connected(self, actor: str, query: Query) -> None:
         """Return None, because a detached router has no open connection."""
 
-    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> None:
+    def borrow_blocking_socket(self, actor: str) -> None:
         """Return None, because a detached router has no open connection."""
 
     def cancel_query(self, actors: Sequence[str], number: int) -> None:

@@ -9,12 +9,14 @@ import threading
 import time
 from collections.abc import Coroutine
 from concurrent.futures import CancelledError, Future
-from typing import TypeVar
+from functools import partial
+from typing import TypeVar, cast
 
 from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown, Unreachable
 from raylite.router.execution.exit_order import register_exit_handler
+from raylite.router.query import calling_thread
 
 import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite.actors` must come first
 
@@ -58,10 +60,13 @@ class BackgroundLoop:
         """Whether the calling thread is the loop's own thread, which would deadlock if it waited for the loop."""
         return threading.current_thread() is self._thread
 
-    def run(self, work: Coroutine[object, object, ResultT], seconds: float | None = None) -> ResultT:
+    def run(
+        self, work: Coroutine[object, object, ResultT], seconds: float | None = None, *, eager: bool = False
+    ) -> ResultT:
         """Run a coroutine on the background loop, and return its result. An interrupt of the caller cancels it.
 
-        `seconds` may be None if the coroutine has its own deadline.
+        `seconds` may be None if the coroutine has its own deadline. With `eager`, the coroutine starts on the
+        calling thread, and must follow the rules of `calling_thread`.
 
         Raises:
             OutcomeUnknown: `stop` cancelled the coroutine, or it did not finish within `seconds`.
@@ -72,16 +77,28 @@ class BackgroundLoop:
                 "A blocking raylite method was called on raylite's background event loop, where it would deadlock. "
                 "Call the method from another thread, or use the asyncio API."
             )
-        answer: Future[ResultT] = Future()
+        loop, unclaimed = self.loop, [work]  # the thread that pops the coroutine runs or closes it
+        answer: Future[ResultT] | None = None
         try:
-            self.loop.call_soon_threadsafe(_start_task, work, answer)
+            if eager:
+                try:
+                    calling_thread.run_step(loop, partial(work.send, None))
+                except StopIteration as returned:
+                    unclaimed.clear()
+                    return cast("ResultT", returned.value)
+            answer = Future()
+            self.loop.call_soon_threadsafe(_start_task, unclaimed, answer)
             return _wait_for_result(answer, float("inf") if seconds is None else seconds)
         except CancelledError:
             raise OutcomeUnknown(
                 "raylite client", "raylite was shut down while the request was in flight"
             ) from None
         finally:
-            answer.cancel()
+            if answer is not None:
+                answer.cancel()
+            if unclaimed:
+                with contextlib.suppress(IndexError):
+                    calling_thread.run_step(loop, unclaimed.pop().close)
 
     def stop(self) -> None:
         """Cancel all tasks and end the loop's thread. The next use starts a new loop."""
@@ -98,12 +115,16 @@ class BackgroundLoop:
         self._loop = self._thread = None
 
 
-def _start_task(work: Coroutine[object, object, ResultT], answer: Future[ResultT]) -> None:
+def _start_task(unclaimed: list[Coroutine[object, object, ResultT]], answer: Future[ResultT]) -> None:
     """Run a coroutine as a task that resolves the future `answer`, which the caller may cancel at any time.
 
     `asyncio.run_coroutine_threadsafe` creates the future itself, so an interrupt that arrives before the caller has
     that future would not cancel the coroutine.
     """
+    try:
+        work = unclaimed.pop()
+    except IndexError:
+        return
     if answer.cancelled():
         work.close()
         return

@@ -1,4 +1,4 @@
-"""The lock that lets a session run one query at a time."""
+"""The lock that lets a session or a transaction run one query at a time."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from raylite.policies.errors import (
     Overloaded,
     Unreachable,
 )
+from raylite.router.query import calling_thread
 
 
 class SessionLock:
     """A first-in, first-out lock. Tasks on one event loop can wait for it. Other threads can only try to take it."""
 
-    def __init__(self, name: str) -> None:
-        self._database_name = name
+    def __init__(self, name: str, owner: str = "session") -> None:
+        self._database_name, self._owner = name, owner
         self._lock = threading.Lock()
         self._waiters: deque[asyncio.Future[None]] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -35,11 +36,12 @@ class SessionLock:
             Overloaded: Too many tasks are waiting.
         """
         deadline = boottime() + seconds
+        await calling_thread.move_to_event_loop()
         if len(self._waiters) >= limits.WAITING_QUERIES:
             raise Overloaded(
-                f"the session's queue is full ({limits.WAITING_QUERIES:,} queries are waiting)",
+                f"the {self._owner}'s queue is full ({limits.WAITING_QUERIES:,} queries are waiting)",
                 limits.WAITING_QUERIES,
-                "Wait for earlier queries to finish, or spread the queries over several sessions.",
+                f"Wait for earlier queries to finish, or spread the queries over several {self._owner}s.",
             )
         self._loop = asyncio.get_running_loop()
         waiter = self._loop.create_future()
@@ -56,8 +58,8 @@ class SessionLock:
             if isinstance(error, TimeoutError):
                 raise Unreachable(
                     f"database {self._database_name!r}",
-                    "the query timed out waiting for an earlier query in the same session",
-                    "Try again, or use a separate session for each concurrent query.",
+                    f"the query timed out waiting for an earlier query in the same {self._owner}",
+                    f"Try again, or use a separate {self._owner} for each concurrent query.",
                 ) from None
             raise
         return max(0.0, deadline - boottime())

@@ -146,34 +146,42 @@ class SessionAsker:
         """
         if not self._query_order_lock.try_acquire():
             left = await self._query_order_lock.acquire(left)
-        if self.doubts:
-            try:
-                left = await self.resolve_in_doubt_writes(left)
-            except BaseException:  # a cancellation, too
-                self._query_order_lock.release()
-                raise
-        state = self.state
-        query = build(
-            self.database_id, mode, statements, state.text, left, state.needs_primary,
-            dialect=self._dialect, only_reads=self._only_reads, recalls=self.recalls,
-        )  # fmt: skip
+        request, reply = None, None
         try:
-            request = self.router.start_query(query, permit)
-        except BaseException:
+            if self.doubts:
+                left = await self.resolve_in_doubt_writes(left)
+            state = self.state
+            query = build(
+                self.database_id, mode, statements, state.text, left, state.needs_primary,
+                dialect=self._dialect, only_reads=self._only_reads, recalls=self.recalls,
+            )  # fmt: skip
+            request = self.router.create_request(query, permit)
+            if (reply := await request.begin()) is not None:
+                self._record_response(request.query, reply.answer)
+        except BaseException:  # a cancellation or an interrupt, too
+            if request is not None and request.may_have_been_sent:
+                self.record_in_doubt_write(request.query)
             self._query_order_lock.release()
             raise
+        if reply is None:
+            reply = await self._wait_for_reply(request)
+        else:
+            self._query_order_lock.release()
+        if self._foreign is not None and isinstance(reply.answer, Answer):
+            raise self._foreign
+        return reply
+
+    async def _wait_for_reply(self, request: QueryRequest) -> QueryReply:
+        """Return a request's reply. The reply releases the session lock, even if this wait is cancelled."""
         request.reply.add_done_callback(partial(self._on_reply, request))
         try:
-            reply = await asyncio.shield(request.reply)
+            return await asyncio.shield(request.reply)
         except asyncio.CancelledError:
             if request.query.key and not request.reply.done():
                 self.record_in_doubt_write(request.query)
             request.cancel()
             self.cancelled_query_reply = request.reply
             raise
-        if self._foreign is not None and isinstance(reply.answer, Answer):
-            raise self._foreign
-        return reply
 
     def build_read_query(self, statement: Statement, seconds: float) -> Query:
         """Build the `Query` for a read, without the session's bookmark, so it may see an older database state.
@@ -243,16 +251,19 @@ class SessionAsker:
             failed = reply.exception()
             if failed is None:
                 answer = reply.result().answer
-                self.advance_bookmark(answer.bookmark)
+                self._record_response(request.query, answer)
                 if isinstance(answer, Failure):
                     failed = error_from_failure(answer)
-                elif answer.wrote and self.recalls:
-                    self.recalls = last_rowid_and_changes_after_query(request.query, answer, self.recalls)
             if isinstance(failed, OutcomeUnknown):
                 self.record_in_doubt_write(request.query)
             elif self.doubts:  # the caller was cancelled, but the outcome is now known
                 self.doubts.pop(request.query.key, None)
         self._query_order_lock.release()
+
+    def _record_response(self, query: Query, answer: Answer | Failure) -> None:
+        self.advance_bookmark(answer.bookmark)
+        if isinstance(answer, Answer) and answer.wrote and self.recalls:
+            self.recalls = last_rowid_and_changes_after_query(query, answer, self.recalls)
 
     def advance_bookmark(self, bookmark: str) -> None:
         """Move the session's bookmark forward to the bookmark of a response."""

@@ -7,10 +7,10 @@ is lost, it is sent again with the same idempotency key and applied at most once
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final, NoReturn
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.errors import (
     Error,
@@ -20,12 +20,14 @@ from raylite.policies.errors import (
     ParameterError,
     PartlyApplied,
     TransactionLost,
-    Unreachable,
 )
 from raylite.policies.query import Mode, Query, Statement
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import TimedQueryResponse, response_or_raise
+from raylite.router.execution.session_lock import SessionLock
 from raylite.router.execution.session_order import SessionAsker, last_rowid_and_changes_after_query
+from raylite.router.query import calling_thread
+from raylite.router.query.request import QueryRequest
 from raylite.router.query.write import RevocableWritePermit
 
 _TRANSACTION_ID_BYTES: Final = 16
@@ -43,6 +45,7 @@ class TransactionExecutor:
     """
 
     _has_applied_writes: bool | None = False
+    _first_request: QueryRequest | None = None
 
     def __init__(self, session: SessionAsker) -> None:
         self.router, self._default_timeout_seconds, self._session = session.router, session.seconds, session
@@ -52,7 +55,7 @@ class TransactionExecutor:
             machine.current_machine.secure_random_bytes(_TRANSACTION_ID_BYTES),
             0,
         )
-        self._query_order_lock, self._lock_holder_and_waiter_count = asyncio.Lock(), 0
+        self._query_order_lock = SessionLock(self.database_name, "transaction")
         self._abort_error: Error | None = None
         self._statement_interrupted_error = TransactionLost(
             self.router.name, "the client interrupted a running statement"
@@ -88,36 +91,14 @@ class TransactionExecutor:
         Only COMMIT can raise `OutcomeUnknown`, so `permit` is not used.
         """
         left = resolve_timeout_seconds(seconds, self._default_timeout_seconds, self.config)
-        self._lock_holder_and_waiter_count += 1
+        if not self._query_order_lock.try_acquire():
+            left = max(0.001, await self._query_order_lock.acquire(left))
         try:
-            if self._lock_holder_and_waiter_count == 1:  # the lock is free, so the usual case needs no timer
-                await self._query_order_lock.acquire()
-            else:
-                left = await self._wait_for_lock(left)
-            try:
-                if self._session.doubts and not (
-                    self._sent_query_count or self.has_ended or self._abort_error
-                ):
-                    left = await self._session.resolve_in_doubt_writes(left)
-                return await self._send_query(mode, statements, left)
-            finally:
-                self._query_order_lock.release()
+            if self._session.doubts and not (self._sent_query_count or self.has_ended or self._abort_error):
+                left = await self._session.resolve_in_doubt_writes(left)
+            return await self._send_query(mode, statements, left)
         finally:
-            self._lock_holder_and_waiter_count -= 1
-
-    async def _wait_for_lock(self, seconds: float) -> float:
-        """Wait for the transaction's earlier queries to finish, and return how much of `seconds` is left."""
-        deadline = boottime() + seconds
-        try:
-            async with asyncio.timeout(seconds):
-                await self._query_order_lock.acquire()
-        except TimeoutError:
-            raise Unreachable(
-                f"database {self.router.name!r}",
-                "the query timed out waiting for an earlier query in the same transaction",
-                "Wait for the earlier query to finish, then try again.",
-            ) from None
-        return max(0.001, deadline - boottime())
+            self._query_order_lock.release()
 
     def abort(self, reason: str) -> None:
         """Roll back, so that later queries and the commit raise `TransactionLost`."""
@@ -138,6 +119,7 @@ class TransactionExecutor:
             ):  # the transaction was already lost, or the commit timed out before it was sent
                 self._send_rollback()
             self.has_ended = True
+            self._release_connection()
 
     def raise_if_failed_after_commit(self, raised: BaseException | None) -> None:
         """Keep an error that was raised after the commit from suggesting that nothing was written.
@@ -163,6 +145,14 @@ class TransactionExecutor:
         if not self.has_ended:
             self._send_rollback()
         self.has_ended = True
+        self._release_connection()
+
+    def _release_connection(self) -> None:
+        # While a query runs, its thread may still be about to send on the connection.
+        if self._first_request is not None and self._query_order_lock.try_acquire():
+            request, self._first_request = self._first_request, None
+            self._query_order_lock.release()
+            request.release_connection()
 
     def _send_rollback(self) -> None:
         """Send ROLLBACK if the transaction has begun."""
@@ -170,8 +160,11 @@ class TransactionExecutor:
             query = self._build_next_query(
                 Mode.ROLLBACK, (Statement("ROLLBACK"),), limits.CONNECTION_CLOSE_TIMEOUT_SECONDS
             )
-            reply = self.router.start_query(query).reply
-            reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
+            calling_thread.call_on_event_loop(partial(self._send_without_waiting, query))
+
+    def _send_without_waiting(self, query: Query) -> None:
+        reply = self.router.start_query(query).reply
+        reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
 
     def _build_next_query(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Query:
         """Build the transaction's next query."""
@@ -197,10 +190,13 @@ class TransactionExecutor:
         )  # the transaction counts as lost unless a response arrives
         self._is_commit_sent = mode is Mode.COMMIT
         self._has_applied_writes = None if self._is_commit_sent else False
-        reply, request = None, None
+        reply, request, is_on_event_loop = None, None, False
         try:
-            request = self.router.start_query(self._build_next_query(mode, statements, seconds))
-            reply = await request.reply
+            request = self.router.create_request(self._build_next_query(mode, statements, seconds))
+            self._first_request = self._first_request if request.query.step else request
+            reply = await request.begin()
+            is_on_event_loop = reply is None
+            reply = reply or await request.reply
             self._session.advance_bookmark(reply.answer.bookmark)
             asked = response_or_raise(reply)
             self._has_applied_writes = self._is_commit_sent and asked.answer.wrote
@@ -214,13 +210,6 @@ class TransactionExecutor:
                 reply is None and self._sent_query_count == 1
             ):  # nothing was sent, so the next query begins the transaction
                 self._sent_query_count = 0
-            raise
-        except asyncio.CancelledError:
-            if request is not None and self._is_commit_sent:
-                self._session.record_in_doubt_write(request.query)
-            self._send_rollback()
-            if request is not None:
-                await request.cancel_and_stop_retries()
             raise
         except Error as error:
             if request is not None and error.may_have_applied and mode is Mode.COMMIT:
@@ -241,6 +230,13 @@ class TransactionExecutor:
             self._abort_error = TransactionLost(self.router.name, reason)
             # Without COMMIT nothing can have been applied, so the traceback must not suggest otherwise.
             raise self._abort_error from (None if isinstance(error, OutcomeUnknown) else error)
+        except BaseException as interrupt:  # a cancellation or an interrupt
+            if request is not None and self._is_commit_sent:
+                self._session.record_in_doubt_write(request.query)
+            self._send_rollback()
+            if request is not None and is_on_event_loop and isinstance(interrupt, asyncio.CancelledError):
+                await request.cancel_and_stop_retries()
+            raise
         self._abort_error = None
         return asked
 

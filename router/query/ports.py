@@ -59,6 +59,19 @@ class QueryReply(msgspec.Struct, frozen=True):
     round_trip_ms: float
 
 
+class BlockingSocket(Protocol):
+    """A connection that a thread has borrowed for one query. It raises the errors of `Transport.send_query`."""
+
+    def send(self, query: Query, seconds: float) -> None:
+        """Send the query within `seconds`."""
+
+    def receive(self, seconds: float) -> Answer | Failure | None:
+        """Return the response, or None if it has not arrived within `seconds`. A later call may still get it."""
+
+    def release(self) -> None:
+        """Give the connection back, or end it if the response is outstanding. Safe to repeat on any thread."""
+
+
 class Transport(Protocol):
     """The interface through which a client sends a request to one primary or replica, without retries."""
 
@@ -78,8 +91,8 @@ class Transport(Protocol):
         """
         ...
 
-    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
-        """Send a read and block for at most `seconds`. Return None after any error.
+    def borrow_blocking_socket(self, actor: str) -> BlockingSocket | None:
+        """Lend a blocking socket to the actor. Return None if the event loop must send the query instead.
 
         Any thread that does not run an event loop may call this method.
         """

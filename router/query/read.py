@@ -71,9 +71,16 @@ def try_read_on_calling_thread(
         # The server gets the short timeout too, so that it stops the read when this thread gives up.
         seconds = min(query.seconds, limits.BLOCKING_SOCKET_READ_TIMEOUT_SECONDS)
         brief = msgspec.structs.replace(query, seconds=seconds)
-        answer = destination.transport.send_read_blocking(
-            actor, brief, seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
-        )
+        if (socket := destination.transport.borrow_blocking_socket(actor)) is None:
+            return None
+        try:
+            socket.send(brief, seconds)
+            response = socket.receive(seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS)
+        except Error:  # the event loop handles failures
+            return None
+        finally:
+            socket.release()
+        answer = response if isinstance(response, Answer) else None
     if answer is None:
         return None  # the span is dropped, because the request that follows has its own
     if span is not None:

@@ -10,7 +10,7 @@ from collections.abc import Coroutine
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -30,7 +30,11 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.sql.hints import FastStatementCache
+from raylite.router.query import calling_thread
 from raylite.router.query.ports import DatabaseRoute, QueryReply, RouteDirectory, Transport
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
 
 RETRY_BACKOFF: Final = Backoff(0.02, 0.5)
 DATABASE_UNAVAILABLE_ADVICE: Final = "Run `raylite status` to see why the database is unavailable"
@@ -92,41 +96,75 @@ class QueryRequest(abc.ABC):
     _unresponsive_primary_timer: asyncio.TimerHandle | None = None
     _unresponsive_primary_report_task: asyncio.Task[None] | None = None
     _last_error: Error | None = None
+    _span: Span | None = None
+    _loop: asyncio.AbstractEventLoop
     reply: asyncio.Future[QueryReply]
     _started_at_loop_time: float
     _started_at_boottime: float
 
     def __init__(self, query: Query, destination: DatabaseRoutingState) -> None:
         self._query, self._routing_state = query, destination
-        self._loop = asyncio.get_running_loop()
 
     @property
     def query(self) -> Query:
         """The `Query` that is being sent, with its query id and any idempotency key filled in."""
         return self._query
 
+    @property
+    def may_have_been_sent(self) -> bool:
+        """Whether an attempt has begun."""
+        return self._attempt_count > 0
+
+    async def begin(self) -> QueryReply | None:
+        """Send the query, from a coroutine that may still run on its calling thread.
+
+        Returns:
+            The successful reply, if it arrived on the calling thread. Otherwise None: the coroutine has then moved to
+            the event loop, and the request continues as after `start`.
+        """
+        await calling_thread.move_to_event_loop()
+        self.start()
+        return None
+
     def start(self) -> None:
-        """Send the query. The request then continues even if its caller stops waiting."""
-        loop, destination = self._loop, self._routing_state
-        self._started_at_loop_time = loop.time()
-        self._started_at_boottime = boottime()  # uvloop's clock has a resolution of one millisecond
-        self.reply = loop.create_future()
-        if tracing.OPENTELEMETRY_SDK_MODULE in sys.modules:
-            self._query, span = tracing.start_client_span(self._query, destination.database_name)
-            self.reply.add_done_callback(partial(tracing.end_client_span, span))
-        query = self._query
-        route = destination.route_directory.cached_route(destination.database_name)
+        """Send the query from the event loop. The request then continues even if its caller stops waiting."""
+        self._start_clock_and_span()
+        self._create_reply_future()
+        query, destination = self._query, self._routing_state
+        route, attempt = destination.route_directory.cached_route(destination.database_name), None
         if route is not None and route.database_id == query.database:
-            self._first_attempt_future = destination.transport.send_if_connected(
-                self._choose_first_actor(route), query
-            )
-        if self._first_attempt_future is None:
+            attempt = destination.transport.send_if_connected(self._choose_first_actor(route), query)
+        if attempt is None:
             self._start_retry_task()
-            return
-        self._route, self._attempt_count = route, 1
-        self._first_attempt_future.add_done_callback(self._on_first_attempt_done)
-        self._slow_first_attempt_timer = loop.call_later(
-            min(query.seconds, limits.READ_ATTEMPT_SECONDS), self._start_retry_task
+        else:
+            self._route, self._attempt_count = route, 1
+            self._watch_first_attempt(attempt)
+
+    def release_connection(self) -> None:  # noqa: B027 - only a blocking write borrows a connection
+        """Call this on the first request of a transaction that has ended.
+
+        That request keeps a borrowed connection, because the primary rolls back when the connection closes.
+        """
+
+    def _start_clock_and_span(self) -> None:
+        self._started_at_boottime = boottime()  # uvloop's clock has a resolution of one millisecond
+        if tracing.OPENTELEMETRY_SDK_MODULE in sys.modules:
+            self._query, self._span = tracing.start_client_span(
+                self._query, self._routing_state.database_name
+            )
+
+    def _create_reply_future(self, elapsed_seconds: float = 0.0) -> None:
+        loop = self._loop = asyncio.get_running_loop()
+        self._started_at_loop_time, self.reply = loop.time() - elapsed_seconds, loop.create_future()
+        if self._span is not None:
+            self.reply.add_done_callback(partial(tracing.end_client_span, self._span))
+
+    def _watch_first_attempt(self, attempt: QueryResponseFuture) -> None:
+        self._first_attempt_future = attempt
+        attempt.add_done_callback(self._on_first_attempt_done)
+        self._slow_first_attempt_timer = self._loop.call_at(
+            self._started_at_loop_time + min(self._query.seconds, limits.READ_ATTEMPT_SECONDS),
+            self._start_retry_task,
         )
 
     def take_over_from_read_request(self, previous: QueryRequest) -> None:
@@ -134,6 +172,7 @@ class QueryRequest(abc.ABC):
 
         The reply future, the deadline and the count of attempts carry over.
         """
+        self._loop = previous._loop
         self.reply, self._attempt_count, self._route = (
             previous.reply,
             previous._attempt_count,
@@ -204,13 +243,15 @@ class QueryRequest(abc.ABC):
             self._handle_final_response(first.result())
 
     def _handle_final_response(self, answer: Answer | Failure) -> None:
+        reply = self._build_reply(answer)
         if not self.reply.done():
-            self.reply.set_result(
-                QueryReply(answer, self._attempt_count, 1000 * (boottime() - self._started_at_boottime))
-            )
-        self._routing_state.newest_seen_bookmark = max(
-            self._routing_state.newest_seen_bookmark, answer.bookmark
-        )
+            self.reply.set_result(reply)
+
+    def _build_reply(self, answer: Answer | Failure) -> QueryReply:
+        state = self._routing_state
+        # A race between threads can leave an older bookmark, which only widens the search for a key.
+        state.newest_seen_bookmark = max(state.newest_seen_bookmark, answer.bookmark)
+        return QueryReply(answer, self._attempt_count, 1000 * (boottime() - self._started_at_boottime))
 
     def _set_reply_exception(self, error: Exception) -> None:
         if not self.reply.done():

@@ -6,10 +6,11 @@ import asyncio
 
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import Cancelled
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Query
 from raylite.policies.sql.hints import FastStatementCache, looks_like_read
+from raylite.router.query import calling_thread
+from raylite.router.query.blocking_write import BLOCKING_WRITE_MODES, BlockingWriteRequest
 from raylite.router.query.ports import QueryReply, RouteDirectory, Transport
 from raylite.router.query.read import ReadRequest, try_read_on_calling_thread
 from raylite.router.query.request import DatabaseRoutingState, QueryRequest
@@ -19,7 +20,8 @@ from raylite.router.query.write import RevocableWritePermit, WriteRequest
 class Router:
     """Routes the queries for one database.
 
-    Except for `try_read_on_calling_thread`, all methods must be called on one event loop.
+    Any thread may call `try_read_on_calling_thread` and `create_request`, and begin `run_query` (see
+    `calling_thread`). All other methods must be called on one event loop.
 
     Attributes:
         name: The database's name.
@@ -52,7 +54,9 @@ class Router:
             OutcomeUnknown: A write may have taken effect. A read never raises this error.
             Error: No actor responded, and nothing was applied.
         """
-        request = self.start_query(query, permit)
+        request = self.create_request(query, permit)
+        if (reply := await request.begin()) is not None:
+            return reply
         try:
             return await request.reply
         except asyncio.CancelledError:
@@ -64,16 +68,24 @@ class Router:
 
         Raise `Cancelled` if the query must be sent as a write and `permit` has been revoked.
         """
-        request: QueryRequest
-        needs_writer = query.transaction or query.key
-        if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
-            request = ReadRequest(query, self._routing_state, permit)
-        elif permit is None or permit.try_claim():
-            request = WriteRequest(query, self._routing_state)
-        else:
-            raise Cancelled("the query")
+        request = self.create_request(query, permit)
         request.start()
         return request
+
+    def create_request(self, query: Query, permit: RevocableWritePermit | None = None) -> QueryRequest:
+        """Return the request for a query, without sending it."""
+        needs_writer, state = query.transaction or query.key, self._routing_state
+        if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
+            return ReadRequest(query, state, permit)
+        if calling_thread.is_active() and query.mode in BLOCKING_WRITE_MODES:
+            route = state.route_directory.cached_route(self.name)
+            if (
+                route is not None
+                and route.database_id == query.database
+                and (socket := state.transport.borrow_blocking_socket(route.primary))
+            ):
+                return BlockingWriteRequest(query, state, permit, route, socket)
+        return WriteRequest(query, state, permit)
 
     def try_read_on_calling_thread(
         self, query: Query, seen: Bookmark | None, *, waits: bool

@@ -88,7 +88,10 @@ class WriteRequest(QueryRequest):
     _in_doubt_reason = "the response to an earlier attempt at this write was lost"
     _actor_of_pending_attempt = ""
 
-    def __init__(self, query: Query, destination: DatabaseRoutingState) -> None:
+    def __init__(
+        self, query: Query, destination: DatabaseRoutingState, permit: RevocableWritePermit | None = None
+    ) -> None:
+        self._permit = permit
         key, since = query.key, query.since
         if key:
             self._write_outcome_state = WriteAttemptState.IN_DOUBT
@@ -100,6 +103,15 @@ class WriteRequest(QueryRequest):
         number = query.number or next(query_id_counter)
         query = msgspec.structs.replace(query, key=key, since=since, number=number, expect_read=False)
         super().__init__(query, destination)
+
+    def start(self) -> None:
+        """Send the write. Raise `Cancelled` if its permit has been revoked."""
+        self._claim_permit()
+        super().start()
+
+    def _claim_permit(self) -> None:
+        if self._permit is not None and not self._permit.try_claim():
+            raise Cancelled("the query")
 
     def _choose_first_actor(self, route: DatabaseRoute) -> str:
         return route.primary

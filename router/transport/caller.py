@@ -18,7 +18,7 @@ from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query, error_from_failure
 from raylite.policies.system import Settings
 from raylite.router import backends
-from raylite.router.query.ports import DatabaseRoute
+from raylite.router.query.ports import BlockingSocket, DatabaseRoute
 from raylite.router.transport.connections import ConnectionPool
 from raylite.router.transport.local_replicas import LocalReplicaReaders
 from raylite.router.transport.replica_requests import ReplicaStartRequester
@@ -78,9 +78,9 @@ class ClientTransport:
         assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
         return answer
 
-    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
-        """Run a query over a blocking socket. Return None if the event loop must run it instead."""
-        return self._connection_pool.send_read_blocking(actor, query, seconds)
+    def borrow_blocking_socket(self, actor: str) -> BlockingSocket | None:
+        """Lend a blocking socket to the actor. Return None if the event loop must send the query instead."""
+        return self._connection_pool.borrow_blocking_socket(actor)
 
     def cancel_query(self, actors: Sequence[str], number: int) -> None:
         """Ask these actors, in the background, to cancel the query whose id is `number`.

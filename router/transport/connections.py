@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-from collections import deque
 from functools import cached_property, partial
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.connection import Connection, WriteBatcher
@@ -24,8 +21,8 @@ from raylite.actors.stream.server import (
 from raylite.actors.stream.socket_pool import MultiplexedSocketPool
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.query import Answer, Query
 from raylite.policies.system import Settings
+from raylite.router.transport.blocking_pool import BlockingConnectionPool, BorrowedConnection
 from raylite.router.transport.channels import HostedActorConnection, MultiplexedChannelCache
 from raylite.router.transport.latency import RoundTripSamples, ping_until_closed
 
@@ -49,7 +46,7 @@ class ConnectionPool:
         self._dial_tasks: dict[str, asyncio.Task[Connection]] = {}
         self._unshared_connections_by_actor: dict[str, Connection] = {}
         self._ping_tasks: set[asyncio.Task[None]] = set()
-        self._blocking_socket_pools_by_actor: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
+        self._blocking_socket_pools_by_actor: dict[str, BlockingConnectionPool] = {}
         self._client_as_local_actor = LocalActorConnectionContext(
             self._client_identity, reject_all_requests, report_crash_to_event_loop
         )
@@ -140,9 +137,15 @@ class ConnectionPool:
             raise Unreachable(
                 actor, "the actor accepted the connection but did not respond to a ping"
             ) from error
-        self._blocking_socket_pools_by_actor[actor], self._unshared_connections_by_actor[actor] = (
-            (endpoint, deque()),
-            connection,
+        self._unshared_connections_by_actor[actor] = connection
+        self._blocking_socket_pools_by_actor[actor] = BlockingConnectionPool(
+            partial(
+                BlockingConnection,
+                self._client_identity,
+                endpoint,
+                self._tls_contexts,
+                self._simulated_region_delay,
+            )
         )
         connection.on_closed(lambda _: self._on_connection_closed(actor, connection))
         self._round_trip_samples.discard_round_trips(actor)
@@ -157,36 +160,12 @@ class ConnectionPool:
     def _on_connection_closed(self, actor: str, connection: Connection) -> None:
         if self._unshared_connections_by_actor.get(actor) is connection:
             del self._unshared_connections_by_actor[actor]
-            _close_idle_connections(self._blocking_socket_pools_by_actor.pop(actor)[1])
+            self._blocking_socket_pools_by_actor.pop(actor).close()
 
-    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
-        """Send a read over a blocking socket, and return the response.
-
-        Return None if the event loop must send the read instead: after any failure, or if the event loop has
-        no socket of its own to this actor. That socket is required because only its pings detect a dead peer.
-        """
-        blocking = self._blocking_socket_pools_by_actor.get(actor)
-        if blocking is None:
-            return None
-        (endpoint, idle), deadline = blocking, boottime() + seconds
-        try:
-            try:
-                connection = idle.pop()
-            except IndexError:
-                connection = BlockingConnection(
-                    self._client_identity, endpoint, self._tls_contexts, self._simulated_region_delay, seconds
-                )
-            answer = connection.request(query, max(0.001, deadline - boottime()))
-        except Error:  # the caller retries on the event loop, which handles failures
-            _close_idle_connections(idle)
-            return None
-        idle.append(connection)
-        if (
-            len(idle) > limits.MAX_IDLE_BLOCKING_SOCKETS
-            or self._blocking_socket_pools_by_actor.get(actor) is not blocking
-        ):
-            _close_idle_connections(idle)
-        return answer if isinstance(answer, Answer) else None
+    def borrow_blocking_socket(self, actor: str) -> BorrowedConnection | None:
+        """Lend a blocking connection, if the event loop has a socket of its own to this actor."""
+        pool = self._blocking_socket_pools_by_actor.get(actor)
+        return pool.borrow() if pool else None
 
     async def close(self) -> None:
         """Close all connections."""
@@ -198,12 +177,5 @@ class ConnectionPool:
         await asyncio.gather(*dials, return_exceptions=True)
         await self._host_actor_socket_pool.stop()
         await self._client_as_local_actor.connections.stop()
-        for _, idle in self._blocking_socket_pools_by_actor.values():
-            _close_idle_connections(idle)
-
-
-def _close_idle_connections(idle: deque[BlockingConnection]) -> None:
-    """Close idle connections. Several threads may do so at once."""
-    with contextlib.suppress(IndexError):
-        while True:
-            idle.pop().close()
+        for pool in self._blocking_socket_pools_by_actor.values():
+            pool.close()

@@ -133,7 +133,7 @@ class World:
     def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
         return asyncio.get_running_loop().create_task(self.send_query(actor, query, query.seconds))
 
-    def send_read_blocking(self, actor: str, query: Query, seconds: float) -> None:
+    def borrow_blocking_socket(self, actor: str) -> None:
         """The event loop asks."""
 
     def cancel_query(self, actors: Sequence[str], number: int) -> None:

@@ -27,7 +27,8 @@ MIN_TIMEOUT_SECONDS = 0.001
 class BlockingHandle:
     """The base class of the synchronous API's objects, such as `Database` and `Statement`.
 
-    Their queries run on the background event loop. `seconds` is the default timeout.
+    Their queries start on the calling thread, and move to the background event loop if they need it.
+    `seconds` is the default timeout.
     """
 
     def __init__(self, asker: QueryExecutor, seconds: float) -> None:
@@ -54,7 +55,9 @@ class BlockingHandle:
         if isinstance(self._asker, FunctionQueryExecutor):
             return run_without_event_loop(ask(seconds, permit))
         try:
-            return background.run(ask(seconds, permit), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
+            return background.run(
+                ask(seconds, permit), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS, eager=True
+            )
         except Invalid as error:  # the frames of the event loop say nothing about a mistake in the query
             raise error.with_traceback(None) from error.__cause__
         except OutcomeUnknown as error:

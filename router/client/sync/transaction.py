@@ -95,6 +95,7 @@ class Transaction(BlockingQueryMethods):
         background.run(
             self._async_transaction.commit(timeout=seconds),
             seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS,
+            eager=True,
         )
 
     def rollback(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -19,11 +19,13 @@ from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.handshake import Endpoint, Identity, TlsContexts, derive_auth_key
 from raylite.actors.stream.server import Server
+from raylite.policies import limits
 from raylite.policies.errors import NoReply, ParameterError, Unauthorized, Unreachable
 from raylite.policies.query import Answer, Mode, Query, Rows, Statement, StatementMeta
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 from raylite.router.client.runtime import Runtime
+from raylite.router.transport.blocking_pool import BlockingConnectionPool
 
 META = StatementMeta(0.1, 0, 0, False, 4096, 1, 0)
 
@@ -57,11 +59,16 @@ def test_each_question_gets_its_answer_of_any_size(tmp_path: Path, encrypted: bo
     tls = certified(tmp_path, "cluster", "127.0.0.1") if encrypted else None
 
     def use(endpoint: Endpoint) -> None:
-        with closing(dial(endpoint, tls)) as connection:
-            for size in (1, 10, 1 << 22, 0, 100_000):
-                assert value(connection.request(asked(bytes(size)), 5.0)) == bytes(size)
+        connection = dial(endpoint, tls)
+        for size in (1, 10, 1 << 22, 0, 100_000):
+            connection.send(asked(bytes(size)), 5.0)
+            while (
+                response := connection.receive(0)
+            ) is None:  # a wait can be resumed in the middle of a frame
+                pass
+            assert value(response) == bytes(size)
             with pytest.raises(ParameterError):
-                connection.request(asked({}), 5.0)
+                connection.send(asked({}), 5.0)
 
     async def body() -> None:
         server = await Server.start(LISTENER, echo, "127.0.0.1", tls=tls)
@@ -71,24 +78,31 @@ def test_each_question_gets_its_answer_of_any_size(tmp_path: Path, encrypted: bo
     run_on("uvloop", body)
 
 
-def test_after_a_silence_or_an_end_it_is_closed_so_that_no_late_answer_is_taken_for_another() -> None:
-    def hear_nothing(endpoint: Endpoint) -> BlockingConnection:
-        connection = dial(endpoint)
-        with pytest.raises(NoReply):
-            connection.request(asked("silence"), 0.05)
-        with pytest.raises(NoReply):
-            connection.request(asked(1), 5.0)
-        return dial(endpoint)
+def exchange(borrowed, what, seconds=30.0):
+    try:
+        borrowed.send(asked(what), 30.0)
+        return borrowed.receive(seconds)
+    finally:
+        borrowed.release()
 
-    def hear_the_end(connection: BlockingConnection) -> None:
-        with pytest.raises(NoReply):
-            connection.request(asked(1), 5.0)
 
-    async def body() -> None:
-        server = await Server.start(LISTENER, echo, "127.0.0.1")
-        connection = await asyncio.to_thread(hear_nothing, server.endpoint)
+def test_pool_is_bounded_and_never_reuses_a_connection_that_owes_a_response(monkeypatch):
+    monkeypatch.setattr(limits, "MAX_BLOCKING_SOCKETS", 1)
+
+    async def body():
+        server, dials = await Server.start(LISTENER, echo, "127.0.0.1"), []
+        pool = BlockingConnectionPool(lambda _: dials.append(1) or dial(server.endpoint))
+        assert await asyncio.to_thread(exchange, pool.borrow(), "silence", 0.01) is None
+        for number in range(3):
+            assert value(await asyncio.to_thread(exchange, pool.borrow(), number)) == number
+        assert len(dials) == 2
+        borrowed = pool.borrow()
+        assert pool.borrow() is None
+        borrowed.send(asked("silence"), 30.0)
+        asyncio.get_running_loop().call_later(0.02, pool.close)
+        with pytest.raises(NoReply):
+            await asyncio.to_thread(borrowed.receive, 30.0)
         await server.stop()
-        await asyncio.to_thread(hear_the_end, connection)
 
     run_on("uvloop", body)
 
@@ -139,7 +153,8 @@ def test_a_callers_threads_ask_by_themselves_until_that_fails_and_again_once_it_
         caller = runtime.transport_for_region("weur")
 
         async def asks_blocking(what: object, seconds: float = 5.0) -> Answer | None:
-            return await asyncio.to_thread(caller.send_read_blocking, actor, asked(what), seconds)
+            borrowed = caller.borrow_blocking_socket(actor)
+            return borrowed and await asyncio.to_thread(exchange, borrowed, what, seconds)
 
         assert await asks_blocking(1) is None, "nobody knows where it is"
         for _ in range(2):

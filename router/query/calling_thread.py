@@ -1,0 +1,52 @@
+"""Lets a blocking call run the start of its coroutine on the calling thread, and the rest on the event loop.
+
+A write whose first attempt succeeds never needs the loop, and so wakes no other thread. Both APIs still run the same
+coroutine. That coroutine must await `move_to_event_loop` before it uses asyncio, and be thread-safe up to that point.
+Until it has moved, it can get `KeyboardInterrupt` or `GeneratorExit` where a task would be cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import types
+from collections.abc import Callable, Generator
+
+
+class _ThreadState(threading.local):
+    loop: asyncio.AbstractEventLoop | None = None
+
+
+_state = _ThreadState()
+
+
+def run_step(loop: asyncio.AbstractEventLoop, step: Callable[[], object]) -> None:
+    """Call `step`, which starts or closes a coroutine that belongs to `loop`, on this thread."""
+    outer = _state.loop  # a finalizer or a signal handler can run a query inside another one
+    try:
+        _state.loop = loop
+        step()
+    finally:
+        _state.loop = outer
+
+
+def is_active() -> bool:
+    """Return whether the current coroutine still runs on its calling thread, where it may block."""
+    return _state.loop is not None
+
+
+@types.coroutine
+def move_to_event_loop() -> Generator[None, None, None]:
+    """Continue the current coroutine on its event loop. Do nothing if it already runs there."""
+    if _state.loop is not None:
+        yield
+
+
+def call_on_event_loop(callback: Callable[[], object]) -> None:
+    """Call a function on the current coroutine's event loop, at once if the coroutine already runs there."""
+    if _state.loop is None:
+        callback()
+    else:
+        with contextlib.suppress(RuntimeError):  # the loop is closed, and so are its connections
+            _state.loop.call_soon_threadsafe(callback)
