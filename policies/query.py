@@ -150,6 +150,13 @@ class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
     watch: LongPollOptions | None = None
 
 
+class SpeculativeQuery(Query, frozen=True):
+    """A query of a transaction that may see earlier commits before a quorum has confirmed them.
+
+    The primary responds at once if the query succeeds and leaves the transaction open.
+    """
+
+
 class StatementMeta(msgspec.Struct, frozen=True, array_like=True):
     """The statistics of one executed statement.
 

@@ -312,14 +312,21 @@ class Leader:
 
     # Events
 
-    def propose(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
-        """Append new chunks of this epoch to the log and replicate them. They must follow the last proposed chunk."""
+    def propose(self, chunks: Sequence[Chunk], now: float, *, defer: bool = False) -> list[Effect]:
+        """Append new chunks of this epoch to the log and replicate them. They must follow the last proposed chunk.
+
+        With `defer`, the chunks are sent by the next call without it, which need not add any chunks.
+        """
         for chunk in chunks:
             self.chunk_window.add(chunk)
             if chunk.new_members is not None and chunk.is_last_in_entry:
                 self._membership_change.on_entry_appended(
                     chunk.new_members, self.chunk_window.end_chunk_ordinal, now
                 )
+        if defer:
+            self._append_sender.deferred_chunk_count += len(chunks)
+            return []
+        self._append_sender.deferred_chunk_count = 0
         if self._append_sender.is_batch_full:
             self._append_sender.batched_followers.clear()
         return [

@@ -276,8 +276,8 @@ class PrimaryStateMachine:
             return []
         return self._process_leader_effects(self.leader.on_chunks_unavailable(peer_id, first, now), now)
 
-    def replicate(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
-        """Append newly written log chunks, which must be in log order, and send them to the followers and replicas."""
+    def replicate(self, chunks: Sequence[Chunk], now: float, *, defer: bool = False) -> list[Effect]:
+        """Append newly written log chunks, and send them to the followers and replicas. See `Leader.propose`."""
         if self.leader is None or self.log_history is None or self.phase is PrimaryPhase.OVER:
             return []
         for chunk in chunks:
@@ -285,7 +285,7 @@ class PrimaryStateMachine:
                 self.log_history.record_entry(chunk.position)
         if isinstance(self.leader, OnDemandHeartbeatLeader):
             self.leader.start_follower_connect_timeouts(now)
-        return self._process_leader_effects(self.leader.propose(chunks, now), now)
+        return self._process_leader_effects(self.leader.propose(chunks, now, defer=defer), now)
 
     def on_query_finished(self, waiting: ResponseAwaitingCommit, now: float) -> Sequence[Effect]:
         """Hold the response of a finished query until the log entries that the query may have seen are committed.

@@ -57,13 +57,14 @@ class AppendSender:
     Attributes:
         last_message_number: The latest message number, shared by all peers.
         batched_followers: The followers that get no chunks until `end_batch`, because the others form a quorum.
+        deferred_chunk_count: How many of the newest chunks wait to share an append with later ones.
     """
 
     def __init__(
         self, window: RecentLogChunkWindow, commit_index: CommitIndex, bounds: ReplicationFlowLimits
     ) -> None:
         self._chunk_window, self._commit_index, self._flow_control_limits = window, commit_index, bounds
-        self.last_message_number = 0
+        self.last_message_number = self.deferred_chunk_count = 0
         self.batched_followers: list[PeerProgress] = []
         self._batch_full_at_total_bytes = 0
 
@@ -72,12 +73,13 @@ class AppendSender:
         batch_bytes = self._flow_control_limits.follower_batch_bytes
         if batch_bytes and not self.batched_followers:
             self._batch_full_at_total_bytes = self._chunk_window.total_added_bytes + batch_bytes
+            end = self._chunk_window.end_chunk_ordinal - self.deferred_chunk_count
             self.batched_followers = [
                 peer
                 for peer in peers
                 if peer.follower_member is not None
                 and peer.acked_chunk_ordinal < self._commit_index.committed_chunk_ordinal
-                and peer.next_chunk_ordinal == self._chunk_window.end_chunk_ordinal  # a backlog must not wait
+                and peer.next_chunk_ordinal == end  # a backlog must not wait
             ]
 
     @property
@@ -104,7 +106,11 @@ class AppendSender:
             or self._commit_index.uncommitted_chunk_count
             > self._flow_control_limits.max_chunks_withheld_from_replicas
         )
-        limit = self._chunk_window.end_chunk_ordinal if ahead else self._commit_index.committed_chunk_ordinal
+        limit = (
+            self._chunk_window.end_chunk_ordinal - self.deferred_chunk_count
+            if ahead
+            else self._commit_index.committed_chunk_ordinal
+        )
         while peer.next_chunk_ordinal < limit and peer.can_send_chunks(
             self._flow_control_limits.max_inflight_bytes
         ):

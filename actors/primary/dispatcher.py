@@ -41,7 +41,7 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Mode, Query
+from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Mode, Query, SpeculativeQuery
 
 
 class QueryDispatcher:
@@ -313,6 +313,12 @@ class QueryDispatcher:
         error = result.execution_result.error
         if request.transaction is not None:
             self.transaction_manager.on_transaction_query_ended(request.transaction, error)
+            is_open = self.writer.open_transaction is request.transaction
+            if type(request.query) is SpeculativeQuery and is_open and error is None:
+                # The response's bookmark must survive a failover too, because the session keeps it.
+                result = msgspec.structs.replace(
+                    result, newest_seen_log_position=self._leader_state.commit_position
+                )
         elif isinstance(error, TransactionLost):  # a retried COMMIT; the engine does not know the reason
             lost = self.transaction_manager.build_transaction_lost_error(request.query)
             result = msgspec.structs.replace(result, execution_result=ExecutionResult([], False, lost))

@@ -71,7 +71,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.features.calls import Call
 from raylite.policies.features.transfer import TransferRequest
-from raylite.policies.query import Answer, Failure, LongPollOptions, Query
+from raylite.policies.query import Answer, Failure, LongPollOptions, Query, SpeculativeQuery
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
 from raylite.policies.system import PrimaryConfig, Settings, primary_actor_name, primary_or_replica_directory
@@ -550,7 +550,11 @@ class Primary(ActorService):
             self._cursor_manager,
             report_corruption,
             reader_extensions=READ_CONNECTION_EXTENSIONS,
-            job_factories={Query: QueryJob, Call: self._function_call_job_factory.create_job},
+            job_factories={
+                Query: QueryJob,
+                SpeculativeQuery: QueryJob,
+                Call: self._function_call_job_factory.create_job,
+            },
             after_write=indexing.start_if_needed,
         )
         indexing.start_if_needed()
@@ -799,7 +803,10 @@ class Primary(ActorService):
         if self.replicator is None:
             return
         if chunks:
-            self.replicator.replicate(chunks)
+            dispatcher = self._query_dispatcher
+            self.replicator.replicate(
+                chunks, defer=dispatcher is not None and dispatcher.writer.is_next_job_speculative
+            )
         self._log_chunks_to_replicate_queue.update_backpressure(self.replicator.state_machine.leader)
 
     def _current_epoch(self) -> int:

@@ -76,6 +76,7 @@ class Replicator:
         self._replica_connections: dict[str, Connection] = {}
         self._replicas_given_epoch_table: set[str] = set()
         self._last_commit_time_us = 0
+        self._deferred_send_timer: asyncio.TimerHandle | None = None
         self.is_heartbeat_timer_paused, self._tick_loop_wake_event = False, asyncio.Event()
         self.membership_review_wakeups: list[asyncio.Event] = []
         self._compaction_requester = CompactionRequester(self.state_machine, self._get_follower_link)
@@ -87,9 +88,19 @@ class Replicator:
 
     # Events from the database
 
-    def replicate(self, chunks: Sequence[NewlyWrittenChunk]) -> None:
-        """Send newly written log chunks to the followers and replicas. The chunks must be in log order."""
-        self._execute_effects(self.state_machine.replicate(chunks, boottime()))
+    def replicate(self, chunks: Sequence[NewlyWrittenChunk], *, defer: bool = False) -> None:
+        """Send newly written log chunks to the followers and replicas. The chunks must be in log order.
+
+        With `defer`, they wait up to `GROUP_COMMIT_WAIT_SECONDS` to share a quorum round with the next commits.
+        """
+        if defer:
+            self._deferred_send_timer = self._deferred_send_timer or asyncio.get_running_loop().call_later(
+                limits.GROUP_COMMIT_WAIT_SECONDS, self.replicate, ()
+            )
+        elif self._deferred_send_timer is not None:
+            self._deferred_send_timer.cancel()
+            self._deferred_send_timer = None
+        self._execute_effects(self.state_machine.replicate(chunks, boottime(), defer=defer))
 
     def on_replay_finished(self) -> None:
         """Tell the state machine that the primary has replayed the log into its database file during startup."""

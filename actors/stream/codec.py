@@ -23,11 +23,20 @@ from raylite.policies.features.transfer import (
     TransferReply,
     TransferRequest,
 )
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode, Query, check_value_types
+from raylite.policies.query import (
+    IDEMPOTENCY_KEY_BYTES,
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    SpeculativeQuery,
+    check_value_types,
+)
 
 WireMessage = (
     ReplicationMessage
     | Query
+    | SpeculativeQuery
     | Call
     | Answer
     | Failure

@@ -30,7 +30,7 @@ from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.jobs import GroupCommit, InteractiveTransaction, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded, TransactionLost, Unreachable
-from raylite.policies.query import Mode
+from raylite.policies.query import Mode, SpeculativeQuery
 
 _ResultT = TypeVar("_ResultT")
 
@@ -158,6 +158,12 @@ class Writer:
     def is_executing(self) -> bool:
         """Whether a worker thread is using the connection."""
         return self._running_jobs is not None
+
+    @property
+    def is_next_job_speculative(self) -> bool:
+        """Whether a transaction is queued next that can run before earlier entries have a quorum."""
+        job = self._write_job_queue.first()
+        return job is not None and type(job.query) is SpeculativeQuery
 
     def submit(self, job: WriteJob) -> None:
         """Queue a job. The `WriterToPrimaryCallbacks` gets its result or error, possibly before this method returns."""

@@ -119,7 +119,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         state = initial_session_state(constraint or FIRST_UNCONSTRAINED)
         return AsyncSession(SessionAsker(self._router, self._asker.database_id, self.seconds, state))
 
-    def transaction(self) -> AsyncTransaction:
+    def transaction(self, *, speculative: bool = False) -> AsyncTransaction:
         """Create an interactive transaction for use with `async with`. See `Database.transaction`.
 
         Example:
@@ -137,17 +137,23 @@ class AsyncDatabase(AsyncDatabaseOrSession):
             asyncio.run(main())
             ```
         """
-        return self.with_session().transaction()
+        return self.with_session().transaction(speculative=speculative)
 
     async def run_transaction(
-        self, work: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None
+        self,
+        work: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        timeout: float | None = None,
+        speculative: bool = False,
     ) -> T:
         """Await a coroutine function in a transaction and commit. After `TransactionLost`, retry in a new transaction.
 
         See `Database.run_transaction`.
         """
         return await run_transaction(
-            self.transaction, work, resolve_timeout_seconds(timeout, self.seconds, self._router.config)
+            lambda: self.transaction(speculative=speculative),
+            work,
+            resolve_timeout_seconds(timeout, self.seconds, self._router.config),
         )
 
     async def at(self, moment: Moment, *, anywhere: bool = False) -> AsyncPast:

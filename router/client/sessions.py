@@ -146,9 +146,9 @@ class AsyncSession(AsyncDatabaseOrSession):
         mode = query_mode_from_deprecated_args(mode, together, after, self.see)
         return (await self._asker.run_query(mode, validate_batch_size(texts), timeout)).answer
 
-    def transaction(self) -> AsyncTransaction:
+    def transaction(self, *, speculative: bool = False) -> AsyncTransaction:
         """Create a transaction in this session, for use with `async with`. See `Session.transaction`."""
-        return AsyncTransaction(TransactionExecutor(self._asker))
+        return AsyncTransaction(TransactionExecutor(self._asker, speculative=speculative))
 
 
 class AsyncTransaction(AsyncQueryMethods):
@@ -186,6 +186,8 @@ class AsyncTransaction(AsyncQueryMethods):
             self._asker.raise_if_failed_after_commit(error)
         elif kind is None:
             await self.commit()
+        elif issubclass(kind, Exception):
+            await self.rollback()
         else:
             self.leave()
 
@@ -208,8 +210,8 @@ class AsyncTransaction(AsyncQueryMethods):
         await self._asker.commit(timeout)
 
     async def rollback(self) -> None:
-        """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
-        self.leave()
+        """Roll back the transaction. See `Transaction.rollback`."""
+        await self._asker.roll_back_and_confirm()
 
     def leave(self) -> None:
         """Internal: roll back from a callback on the event loop, where `rollback` cannot be awaited."""

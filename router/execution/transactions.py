@@ -21,7 +21,7 @@ from raylite.policies.errors import (
     PartlyApplied,
     TransactionLost,
 )
-from raylite.policies.query import Mode, Query, Statement
+from raylite.policies.query import Answer, Failure, Mode, Query, SpeculativeQuery, Statement
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import TimedQueryResponse, response_or_raise
 from raylite.router.execution.session_lock import SessionLock
@@ -42,12 +42,15 @@ class TransactionExecutor:
     Attributes:
         _abort_error: The error for later queries, once the transaction can no longer commit.
         _has_applied_writes: Whether COMMIT has applied any write, or None while that is unknown.
+        _has_unconfirmed_results: Whether the caller has speculative results, and does not yet know if they were lost.
     """
 
     _has_applied_writes: bool | None = False
+    _has_unconfirmed_results = False
     _first_request: QueryRequest | None = None
 
-    def __init__(self, session: SessionAsker) -> None:
+    def __init__(self, session: SessionAsker, *, speculative: bool = False) -> None:
+        self._is_speculative = speculative
         self.router, self._default_timeout_seconds, self._session = session.router, session.seconds, session
         self.database_id, self.config = session.database_id, session.config
         self.database_name = session.router.name
@@ -61,6 +64,11 @@ class TransactionExecutor:
             self.router.name, "the client interrupted a running statement"
         )
         self.has_ended = self._is_commit_sent = False
+
+    @property
+    def rollback_seconds(self) -> float:
+        """How long `roll_back_and_confirm` may wait for the primary."""
+        return self._default_timeout_seconds if self._has_unconfirmed_results else 0.0
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -140,6 +148,15 @@ class TransactionExecutor:
         kept = "The transaction was committed before this error."
         raise PartlyApplied(type(not_applied).__name__, not_applied.summary, kept) from raised
 
+    async def roll_back_and_confirm(self) -> None:
+        """Roll back. Raise `TransactionLost` unless a quorum confirms the speculative results, if there are any."""
+        try:
+            if self._has_unconfirmed_results and not self.has_ended:
+                await self.run_query(Mode.ROLLBACK, (Statement("ROLLBACK"),), None)
+                self.has_ended = True
+        finally:
+            self.roll_back()
+
     def roll_back(self) -> None:
         """Roll back without waiting. If the request is lost, the primary rolls back after its idle timeout."""
         if not self.has_ended:
@@ -170,11 +187,16 @@ class TransactionExecutor:
         """Build the transaction's next query."""
         seen, step = self._session.state.text, self._sent_query_count
         self._sent_query_count += 1
-        return Query(
+        return (SpeculativeQuery if self._is_speculative else Query)(
             self.database_id, mode, statements, seen, seconds, primary=True,
             transaction=self._transaction_id, step=step,
             recalls=self._session.recalls,
         )  # fmt: skip
+
+    def _record_response(self, response: Answer | Failure) -> None:
+        self._session.advance_bookmark(response.bookmark)
+        if response.bookmark:  # an error has one only if it has waited for the quorum
+            self._has_unconfirmed_results = self._is_speculative and isinstance(response, Answer)
 
     async def _send_query(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
@@ -197,7 +219,7 @@ class TransactionExecutor:
             reply = await request.begin()
             is_on_event_loop = reply is None
             reply = reply or await request.reply
-            self._session.advance_bookmark(reply.answer.bookmark)
+            self._record_response(reply.answer)
             asked = response_or_raise(reply)
             self._has_applied_writes = self._is_commit_sent and asked.answer.wrote
             if asked.answer.wrote and self._session.recalls:
@@ -227,7 +249,10 @@ class TransactionExecutor:
                 )
                 raise
             reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else error.summary
-            self._abort_error = TransactionLost(self.router.name, reason)
+            self._abort_error, self._has_unconfirmed_results = (
+                TransactionLost(self.router.name, reason),
+                False,
+            )
             # Without COMMIT nothing can have been applied, so the traceback must not suggest otherwise.
             raise self._abort_error from (None if isinstance(error, OutcomeUnknown) else error)
         except BaseException as interrupt:  # a cancellation or an interrupt

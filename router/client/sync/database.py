@@ -176,10 +176,16 @@ class Database(DatabaseOrSession):
         """
         return Session(self._inner.with_session(constraint), self._seconds)
 
-    def transaction(self) -> Transaction:
+    def transaction(self, *, speculative: bool = False) -> Transaction:
         """Create an interactive transaction, in which a program can read, decide and write atomically.
 
         See `Transaction` for the rules and limits.
+
+        Args:
+            speculative: Let the statements see earlier commits that a quorum has not confirmed yet, which speeds up
+                concurrent transactions. A failover can lose such commits, so act on the results only after the
+                transaction has ended. Its commit, rollback and SQL errors wait for the quorum, and raise
+                `TransactionLost` if what the transaction read may have been lost.
 
         Example:
             ```python
@@ -189,9 +195,11 @@ class Database(DatabaseOrSession):
                     tx.prepare("UPDATE orders SET qty = ? WHERE id = 1").bind(qty - 1).run()
             ```
         """
-        return Transaction(self._inner.transaction(), self._seconds)
+        return Transaction(self._inner.transaction(speculative=speculative), self._seconds)
 
-    def run_transaction(self, work: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def run_transaction(
+        self, work: Callable[[Transaction], T], *, timeout: float | None = None, speculative: bool = False
+    ) -> T:
         """Call a function in a transaction and commit. After `TransactionLost`, retry in a new transaction.
 
         Any other exception from the function rolls back the transaction and propagates to the caller.
@@ -200,6 +208,7 @@ class Database(DatabaseOrSession):
             work: A function that takes the `Transaction`. The function can be called several times, so it should
                 have no side effects outside the database.
             timeout: The number of seconds after which no further attempt starts. The default is 30.
+            speculative: Whether the function may see commits before they are confirmed. See `transaction`.
 
         Returns:
             The function's return value.
@@ -223,7 +232,7 @@ class Database(DatabaseOrSession):
         until = boottime() + self._resolve_timeout(timeout)
         while True:
             try:
-                with self.transaction() as transaction:
+                with self.transaction(speculative=speculative) as transaction:
                     return work(transaction)
             except TransactionLost:
                 if boottime() + limits.RETRY_DELAY_SECONDS > until:

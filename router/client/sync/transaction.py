@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Self
 
 from raylite.policies import limits
-from raylite.policies.errors import OutcomeUnknown
+from raylite.policies.errors import OutcomeUnknown, TransactionLost
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as SqlStatement
 from raylite.router.client.sessions import AsyncTransaction
@@ -57,8 +57,10 @@ class Transaction(BlockingQueryMethods):
             self._async_transaction.asker.raise_if_failed_after_commit(error)
         elif kind is None:
             self.commit()
-        else:
+        elif issubclass(kind, Exception) or not self._async_transaction.asker.rollback_seconds:
             self.rollback()
+        else:  # Ctrl-C must neither wait for the quorum nor become a retryable error
+            call_soon_in_background(self._async_transaction.leave)
 
     def prepare(self, sql: str) -> Statement:
         """Create a statement that runs in this transaction. `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` are allowed.
@@ -99,13 +101,25 @@ class Transaction(BlockingQueryMethods):
         )
 
     def rollback(self) -> None:
-        """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
+        """Roll back the transaction. Do nothing if `commit` or `rollback` was already called.
+
+        Raises:
+            TransactionLost: The transaction is speculative, and what it read may have been lost.
+        """
         if (
             background.is_caller_on_loop_thread
         ):  # called by a finalizer, which can interrupt any code on the loop
             background.loop.call_soon(self._async_transaction.leave)
             return
+        executor = self._async_transaction.asker
+        seconds = executor.rollback_seconds
         try:
-            background.run(self._async_transaction.rollback(), limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
-        except OutcomeUnknown:  # the loop is blocked or has ended; without COMMIT, nothing is applied
+            background.run(
+                self._async_transaction.rollback(), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
+            )
+        except (
+            OutcomeUnknown
+        ) as error:  # the loop is blocked or has ended; without COMMIT, nothing is applied
             call_soon_in_background(self._async_transaction.leave)
+            if seconds:
+                raise TransactionLost(executor.database_name, error.reason) from None

@@ -30,6 +30,10 @@ def db(monkeypatch):
     monkeypatch.setattr(limits, "BLOCKING_SOCKET_READ_TIMEOUT_SECONDS", 30.0)
     database = raylite.connect(f"db-{next(names)}", create=True)
     database.exec("CREATE TABLE t (n CHECK (n >= 0))")
+    # A new database's route can leave the cache once more, and a query without a route needs the event loop.
+    _, routes = database._asker.router.transport_and_route_directory()
+    route = background.background.run(routes.get_route(database.name))
+    monkeypatch.setattr(routes, "cached_route", lambda _: route)
     return database
 
 

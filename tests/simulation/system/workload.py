@@ -112,16 +112,18 @@ async def use_sessions(
 
     async def transact(session: AsyncSession, both: list[int]) -> None:
         """Reads, decides and writes."""
-        takes_back = chance.random() < 0.2
+        takes_back, speculative = chance.random() < 0.2, both[0] % 2 == 0
         try:
-            async with session.transaction() as tx:
+            async with session.transaction(speculative=speculative) as tx:
                 place = await tx.prepare("SELECT count(*) AS n FROM places").first("n", timeout=seconds)
                 add, insert = (
                     tx.prepare("INSERT INTO places VALUES (?, ?)"),
                     tx.prepare("INSERT INTO t VALUES (?)"),
                 )
                 await add.bind(place, both[0]).run(timeout=seconds)
-                ledger.check(await _rows(tx.prepare("SELECT n FROM t"), seconds), "a transaction", seen)
+                found = await _rows(tx.prepare("SELECT n FROM t"), seconds)
+                if not speculative:
+                    ledger.check(found, "a transaction", seen)
                 for one in both:
                     await insert.bind(one).run(timeout=seconds)
                 if takes_back:
@@ -132,6 +134,8 @@ async def use_sessions(
                 raise
             (ledger.unknown if isinstance(error, OutcomeUnknown) else ledger.refused).update(both)
         else:
+            ledger.check(found, "a finished transaction", seen)
+            seen.update(found)
             if not takes_back:
                 ledger.acknowledged.update(both)
 
