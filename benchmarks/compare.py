@@ -1,14 +1,18 @@
 """Compare this raylite with another installation, such as an earlier commit, in alternating rounds.
 
-Each round starts a new system in a new process, so only one Ray cluster runs at a time. This file uses only the public
+Each round starts a new system in a new process, so only one Ray cluster runs at a time. A round uses only the public
 API, because the other installation runs it too.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
+import http.client
+import inspect
 import json
 import os
+import socket
 import statistics
 import subprocess
 import sys
@@ -16,6 +20,8 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from itertools import count, cycle
 from pathlib import Path
 
 import psutil
@@ -25,6 +31,13 @@ from rich.table import Table
 import raylite
 
 CALLS = 1000
+CALLERS = 32
+HOSTED_DATABASES = 100
+KILLS = 3
+IDLE_SECONDS = 5
+INSERT = f"INSERT INTO t VALUES (1, '{'x' * 100}')"
+BALANCE = "SELECT balance FROM accounts WHERE id = ?"
+ADD = "UPDATE accounts SET balance = balance + ? WHERE id = ?"
 LOADED_ROWS = 1_000_000
 IDLE_CPU_PERCENT = 25
 IDLE_WAIT_SECONDS = 60
@@ -42,60 +55,159 @@ def cpu_seconds() -> float:
 
 def wait_until_idle() -> None:
     """Wait for background work, such as the start of replicas, to end."""
-    if not any(psutil.cpu_percent(1) < IDLE_CPU_PERCENT for _ in range(IDLE_WAIT_SECONDS)):
+    if not any(psutil.cpu_percent(0.5) < IDLE_CPU_PERCENT for _ in range(2 * IDLE_WAIT_SECONDS)):
         raise TimeoutError(f"the machine did not become idle within {IDLE_WAIT_SECONDS} s")
 
 
-def time_calls(name: str, operation: Callable[[], object], count: int = CALLS) -> dict[str, float]:
+def time_calls(name: str, operation: Callable[[], object], calls: int = CALLS) -> dict[str, float]:
     """Return an operation's median latency and its mean CPU time in all processes, in milliseconds."""
     wait_until_idle()
     latencies, cpu_before = list[float](), cpu_seconds()
-    for _ in range(count):
+    for _ in range(calls):
         began = time.perf_counter()
         operation()
         latencies.append(time.perf_counter() - began)
-    cpu = (cpu_seconds() - cpu_before) / count
+    cpu = (cpu_seconds() - cpu_before) / calls
     return {name: 1000 * statistics.median(latencies), f"{name}, CPU": 1000 * cpu}
 
 
+def measure_idle() -> dict[str, float]:
+    """Return the CPU use and the proportional memory of all processes."""
+    time.sleep(3)  # replicas start one after another
+    wait_until_idle()
+    before, memory = cpu_seconds(), 0
+    time.sleep(IDLE_SECONDS)
+    used = cpu_seconds() - before
+    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):
+            memory += process.memory_full_info().pss
+    return {"idle CPU, millicores": 1000 * used / IDLE_SECONDS, "idle memory, MB": memory / 1e6}
+
+
+def transfer(database: raylite.Database) -> None:
+    """Read one account, and update two."""
+    with database.transaction() as transaction:
+        transaction.execute(BALANCE, [1])
+        transaction.execute(ADD, [-1, 1])
+        transaction.execute(ADD, [1, 2])
+
+
+async def concurrent_transfer_ms() -> float:
+    """Return the time per transfer of many callers. Transactions are speculative, if this raylite allows it."""
+    database, each = await raylite.connect_async("bench"), CALLS // CALLERS
+    options = dict.fromkeys({"speculative"} & inspect.signature(database.transaction).parameters.keys(), True)
+
+    async def run_transfers() -> None:
+        for _ in range(each):
+            async with database.transaction(**options) as transaction:
+                await transaction.execute(BALANCE, [1])
+                await transaction.execute(ADD, [-1, 1])
+                await transaction.execute(ADD, [1, 2])
+
+    began = time.perf_counter()
+    await asyncio.gather(*(run_transfers() for _ in range(CALLERS)))
+    return 1000 * (time.perf_counter() - began) / (each * CALLERS)
+
+
+def measure_hosted() -> dict[str, float]:
+    """Measure the creation of a hosted database with its first write, and writes to many such databases in turn."""
+    databases, numbers = list[raylite.Database](), count()
+
+    def create() -> None:
+        databases.append(raylite.connect(f"tenant-{next(numbers)}", create=True, placement="shared"))
+        databases[-1].exec("CREATE TABLE t (a INTEGER, b TEXT)")
+
+    for _ in range(4):  # these start the hosts
+        create()
+    created, turns = time_calls("create", create, HOSTED_DATABASES), cycle(databases)
+    return created | time_calls("hosted write", lambda: next(turns).execute(INSERT))
+
+
+def measure_http(data: Path) -> dict[str, float]:
+    """Measure a write through the HTTP gateway."""
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        port = unused.getsockname()[1]
+    serve = [
+        sys.executable,
+        "-P",
+        "-m",
+        "raylite.router.cli.main",
+        "serve",
+        "--insecure",
+        f"--port={port}",
+        f"--data={data}",
+    ]
+    subprocess.run(serve, stdout=subprocess.DEVNULL, check=True)
+    connection, body = http.client.HTTPConnection("127.0.0.1", port), json.dumps({"sql": INSERT}).encode()
+
+    def write() -> None:
+        connection.request("POST", "/d1/bench/execute", body, {"Content-Type": "application/json"})
+        if b'"success":true' not in (response := connection.getresponse().read()):
+            raise RuntimeError(response.decode())
+
+    return time_calls("HTTP write", write)
+
+
+def failover_ms(database: raylite.Database) -> float:
+    """Kill the only dedicated primary, and return the time until the next write is acknowledged."""
+    time.sleep(2.5)  # a primary that dies sooner is restarted with backoff
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            if process.name().startswith("ray::Primary"):
+                process.kill()
+                began = time.perf_counter()
+                database.execute(INSERT)
+                return 1000 * (time.perf_counter() - began)
+    raise RuntimeError("no primary is running")
+
+
 def measure_round(folder: Path) -> dict[str, float]:
-    """Start a system with one replica, and measure it with the blocking client."""
+    """Start a system with one replica, and measure it. A single caller uses the blocking client."""
     csv = folder / "rows.csv"
     with csv.open("w") as file:
         file.write("id,name,price,note\n")
         file.writelines(f"{row},name {row},{row % 997}.5,{'x' * 40}\n" for row in range(LOADED_ROWS))
     began = time.perf_counter()
     raylite.init(data_dir=folder / "data", regions=["enam"])
-    database = raylite.connect("bench", create=True)
+    database = raylite.connect("bench", create=True, placement="dedicated")
     database.exec("CREATE TABLE t (a INTEGER, b TEXT)")
     first_answer_ms = 1000 * (time.perf_counter() - began)
     database.exec("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER)")
     database.exec("INSERT INTO accounts VALUES (1, 0), (2, 0)")
-
-    def transfer() -> None:
-        with database.transaction() as transaction:
-            transaction.prepare("SELECT balance FROM accounts WHERE id = ?").bind(1).all()
-            add = transaction.prepare("UPDATE accounts SET balance = balance + ? WHERE id = ?")
-            add.bind(-1, 1).run()
-            add.bind(1, 2).run()
-
     return {
         "first answer": first_answer_ms,
+        **measure_idle(),
+        "failover": statistics.median(failover_ms(database) for _ in range(KILLS)),
         **time_calls("write", database.prepare("INSERT INTO t VALUES (?, ?)").bind(1, "x" * 100).run),
-        **time_calls("transfer", transfer),
+        **time_calls("transfer", partial(transfer, database)),
+        f"transfer, {CALLERS} callers": asyncio.run(concurrent_transfer_ms()),
         **time_calls(
-            "read at the primary", database.prepare("SELECT * FROM t WHERE rowid = 1").all, 5 * CALLS
+            "read at the primary", database.prepare("SELECT * FROM t WHERE rowid = 1").all, 10 * CALLS
         ),
+        **measure_http(folder / "data"),
+        **measure_hosted(),
         **time_calls("load", lambda: database.load("loaded", csv), 1),
     }
 
 
-def run_round(python: str) -> dict[str, float]:
+def measure_bare_ray() -> dict[str, float]:
+    """Measure `import ray` and `ray.init` with Ray's defaults, but on loopback and without usage statistics."""
+    from raylite.actors.cluster import ray_node  # noqa: PLC0415 - only this installation runs this function
+
+    began = time.perf_counter()
+    import ray  # noqa: PLC0415 - the first answer includes this import too
+
+    with ray_node.make_ray_accept_node_ip(ray_node.LOOPBACK_IP), ray_node.patch_ray_process_commands():
+        ray.init(address="local", logging_level="error")
+    return {"ray.init": 1000 * (time.perf_counter() - began)}
+
+
+def run_round(python: str, *options: str) -> dict[str, float]:
     """Measure one round in a new process of this interpreter."""
     environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
         # -P keeps this folder off sys.path, where http.py would shadow the standard library.
-        command = [python, "-P", __file__, python, "--round-in", folder]
+        command = [python, "-P", __file__, python, "--round-in", folder, *options]
         subprocess.run(command, env=environment, timeout=ROUND_TIMEOUT_SECONDS, check=True)
         return dict(json.loads(Path(folder, "figures.json").read_text()))
 
@@ -106,9 +218,11 @@ def main() -> None:
     parser.add_argument("python", help="the interpreter of the other installation")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--round-in", type=Path, help=argparse.SUPPRESS)
+    parser.add_argument("--bare", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
     if given.round_in:
-        (given.round_in / "figures.json").write_text(json.dumps(measure_round(given.round_in)))
+        figures = measure_bare_ray() if given.bare else measure_round(given.round_in)
+        (given.round_in / "figures.json").write_text(json.dumps(figures))
         return
     if given.rounds < 1:
         parser.error("--rounds must be at least 1")
@@ -118,7 +232,10 @@ def main() -> None:
         for python, rounds in order:
             rounds.append(run_round(python))
         order.reverse()
-    table = Table("", "other, ms", "this, ms", "this ÷ other", "range")
+        bare_ms = run_round(sys.executable, "--bare")["ray.init"]
+        for figures in (other[-1], this[-1]):
+            figures["first answer ÷ ray.init"] = figures["first answer"] / bare_ms
+    table = Table("", "other", "this", "this ÷ other", "range", caption="Times are in milliseconds.")
     for name in this[0]:
         ratios = [ours[name] / theirs[name] for ours, theirs in zip(this, other, strict=True)]
         medians = (f"{statistics.median(one[name] for one in rounds):,.2f}" for rounds in (other, this))
