@@ -64,6 +64,9 @@ RAY_NODE_ENVIRONMENT_VARIABLES = {
     "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
     # By default, every process of Ray exits 60 s after it has lost the head. That includes a driver.
     GCS_RECONNECT_TIMEOUT_ENV_VAR: str(limits.HEAD_RECONNECT_SECONDS),
+    # By default, an idle node lists its log files and checks whether to collect garbage ten times a second.
+    "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",
+    "RAY_raylet_check_gc_period_milliseconds": "1000",
     # By default, Ray gives up on a process that a busy machine has not started within 30 or 60 s.
     "RAY_DASHBOARD_STARTUP_TIMEOUT_S": f"{limits.PROCESS_START_TIMEOUT_SECONDS:.0f}",
     "RAY_worker_register_timeout_seconds": f"{limits.PROCESS_START_TIMEOUT_SECONDS:.0f}",
