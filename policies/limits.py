@@ -52,6 +52,8 @@ MAX_APPEND_MESSAGE_BYTES = 1 << 20
 """Maximum size of the chunks in one append message. A message can always hold one chunk."""
 MAX_INFLIGHT_BYTES_PER_PEER = 8 << 20
 """Maximum size of the chunks that a leader has sent to one peer and that the peer has not acknowledged."""
+MAX_SHARED_WAL_READS = 12
+"""Number of a large entry's chunks that a primary keeps after reading them from the WAL, for its other peers."""
 MAX_CHUNKS_WITHHELD_FROM_REPLICAS = 64
 """Number of uncommitted log chunks above which the primary sends chunks to replicas before they are committed.
 

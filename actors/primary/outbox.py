@@ -12,6 +12,7 @@ from raylite.actors.core.window import RecentLogChunkWindow
 from raylite.actors.platform import threads
 from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.actors.service.service import SpawnTaskCallback
+from raylite.policies import limits
 from raylite.policies.errors import Corrupt
 
 _wal_chunk_read_executor = DaemonThreadPoolExecutor(2, "chunks")
@@ -21,6 +22,27 @@ Heartbeats queue behind these reads, so no file copy or export may use the threa
 """
 SendAppendCallback = Callable[[SendAppend, list[bytes]], None]
 LogChunksUnavailableCallback = Callable[[str, int], None]
+
+
+class SharedWalReads:
+    """Reads the chunks of large entries from the WAL, once for all peers that need them at about the same time."""
+
+    def __init__(self) -> None:
+        self._reads_by_ordinal: dict[int, asyncio.Future[bytes]] = {}
+
+    async def read(self, ordinal: int, chunk: WalChunk) -> bytes:
+        """Return the encoded chunk. Raise `Corrupt` if a WAL restart has overwritten it."""
+        reads = self._reads_by_ordinal
+        if (read := reads.get(ordinal)) is None:
+            loop = asyncio.get_running_loop()
+            read = reads[ordinal] = loop.run_in_executor(_wal_chunk_read_executor, chunk.read_and_encode)
+            if len(reads) > limits.MAX_SHARED_WAL_READS:
+                del reads[next(iter(reads))]
+        return await threads.await_thread_result(read)  # it borrows the WAL's descriptor
+
+    def clear(self) -> None:
+        """Free the chunks that were read."""
+        self._reads_by_ordinal.clear()
 
 
 class PeerOutbox:
@@ -36,7 +58,9 @@ class PeerOutbox:
         send: SendAppendCallback,
         missing: LogChunksUnavailableCallback,
         spawn: SpawnTaskCallback,
+        wal_reads: SharedWalReads,
     ) -> None:
+        self._wal_reads = wal_reads
         self._recent_log_chunks, self._send_append, self._on_log_chunks_unavailable, self._spawn_task = (
             window,
             send,
@@ -98,10 +122,7 @@ class PeerOutbox:
             source = made.encoded_bytes_or_wal_chunk
             if isinstance(source, WalChunk):
                 try:
-                    loading = asyncio.get_running_loop().run_in_executor(
-                        _wal_chunk_read_executor, source.read_and_encode
-                    )
-                    source = await threads.await_thread_result(loading)  # it borrows the WAL's descriptor
+                    source = await self._wal_reads.read(ordinal, source)
                 except Corrupt:
                     return None
             chunks.append(source)

@@ -22,7 +22,7 @@ from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.compaction import CompactionRequester
 from raylite.actors.primary.evidence import supply_known_commit_to_takeover
 from raylite.actors.primary.log_reader import LogReader
-from raylite.actors.primary.outbox import PeerOutbox
+from raylite.actors.primary.outbox import PeerOutbox, SharedWalReads
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
 from raylite.actors.stream.codec import WireMessage
@@ -76,6 +76,7 @@ class Replicator:
         self._replica_connections: dict[str, Connection] = {}
         self._replicas_given_epoch_table: set[str] = set()
         self._last_commit_time_us = 0
+        self._wal_reads = SharedWalReads()
         self._deferred_send_timer: asyncio.TimerHandle | None = None
         self.is_heartbeat_timer_paused, self._tick_loop_wake_event = False, asyncio.Event()
         self.membership_review_wakeups: list[asyncio.Event] = []
@@ -320,6 +321,7 @@ class Replicator:
                             self._send_append,
                             self._on_log_chunks_unavailable,
                             self._primary_actor.spawn,
+                            self._wal_reads,
                         )
                         self._outbox_by_peer[effect.peer_id] = outbox
                     self._outbox_by_peer[effect.peer_id].send_or_queue(effect)
@@ -474,6 +476,9 @@ class Replicator:
                     "that the primary chose during failover",
                 )
             self._compaction_requester.send_due_retries()
+            leader = self.state_machine.leader
+            if leader is not None and not leader.commit_index.uncommitted_chunk_count:
+                self._wal_reads.clear()
             if self.state_machine.omits_periodic_heartbeats:
                 await self._wait_until_tick_is_needed()
             await asyncio.sleep(limits.PRIMARY_TICK_SECONDS)
