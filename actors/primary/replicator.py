@@ -38,6 +38,12 @@ _SendResponseCallback = Callable[[Bookmark, Error | None], None]
 """The callback that sends a response once its log entry is committed. It gets a bookmark, and an error or None."""
 
 
+def _seconds_until_next_tick() -> float:
+    """Return the time until the next multiple of the tick interval, which all primaries of a machine share."""
+    interval, margin = limits.PRIMARY_TICK_SECONDS, limits.PRIMARY_TICK_SECONDS / 10  # a timer can fire early
+    return interval + margin - (boottime() + margin) % interval
+
+
 class ReplicatorCallbacks(Protocol):
     """The callbacks through which a `Replicator` drives its primary."""
 
@@ -468,7 +474,12 @@ class Replicator:
             self._close_former_member_links(
                 {follower_peer_id(member) for member in self.state_machine.followers_to_connect}
             )
-            self._execute_effects(self.state_machine.tick(boottime()))
+            # A host's primaries tick together, so their messages share one write, and one wake-up of each follower.
+            self.write_batcher.is_multiplexed_flush_paused = True
+            try:
+                self._execute_effects(self.state_machine.tick(boottime()))
+            finally:
+                self.write_batcher.is_multiplexed_flush_paused = False
             if self.state_machine.is_log_chosen_at_takeover_lost(boottime()):
                 raise Unreachable(
                     f"database {self.state_machine.database_name!r}",
@@ -481,7 +492,7 @@ class Replicator:
                 self._wal_reads.clear()
             if self.state_machine.omits_periodic_heartbeats:
                 await self._wait_until_tick_is_needed()
-            await asyncio.sleep(limits.PRIMARY_TICK_SECONDS)
+            await asyncio.sleep(_seconds_until_next_tick())
 
     async def _wait_until_tick_is_needed(self) -> None:
         leader = self.state_machine.leader

@@ -74,8 +74,8 @@ class WriteBatcher:
     sockets are flushed last, because the connections on their channels write into them.
 
     Attributes:
-        is_multiplexed_flush_paused: Set while a multiplexed socket handles a batch of frames. `flush` then leaves
-            all such sockets for later.
+        is_multiplexed_flush_paused: Set while a multiplexed socket handles a batch of frames, or a primary ticks.
+            `flush` then leaves all such sockets for later.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
