@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -81,5 +80,8 @@ class BorrowedConnection:
 
     def release(self) -> None:
         """Return the connection to the pool. Safe to repeat."""
-        with contextlib.suppress(IndexError):
-            self._pool.give_back(self._unreleased.pop())
+        try:
+            connection = self._unreleased.pop()
+        except IndexError:
+            return
+        self._pool.give_back(connection)
