@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Callable, Generator
-from hashlib import blake2b
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +15,6 @@ from raylite.policies.errors import StorageFull, Unreachable
 NO_SPACE_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 """The error numbers for a full disk, an exceeded quota and the file size limit."""
 _READ_BLOCK_BYTES: Final = 1 << 20
-_FILE_DIGEST_SIZE_BYTES: Final = 16
 
 
 @contextlib.contextmanager
@@ -34,11 +33,11 @@ def translate_temp_file_os_errors(path: Path) -> Generator[None]:
 
 
 def compute_file_digest(path: Path, check: Callable[[], None]) -> str:
-    """Return a file's 16-byte BLAKE2b digest in hexadecimal. `check` is called between blocks and may raise.
+    """Return a file's SHA-256 digest in hexadecimal. `check` is called between blocks and may raise.
 
     This blocks while it reads the file.
     """
-    digest = blake2b(digest_size=_FILE_DIGEST_SIZE_BYTES)
+    digest = sha256()  # most processors compute it in hardware
     with path.open("rb", buffering=0) as file:
         while block := file.read(_READ_BLOCK_BYTES):
             digest.update(block)
