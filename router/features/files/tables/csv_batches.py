@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 
+from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables import csv_header, csv_layout
@@ -129,21 +131,35 @@ class CsvBatchReader:
 def _profile_columns_and_spool_cells(
     reader: CsvCellReader, columns: Sequence[ColumnProfile], path: Path, report: Callable[[], None]
 ) -> list[str]:
-    """Pass every cell to its `ColumnProfile`, and store the cells in a temporary file. Return the last row."""
+    """Pass every cell to its `ColumnProfile`, and store the cells in a temporary file. Return the last row.
+
+    A second thread handles each block while this thread parses the next. Arrow releases the GIL for both.
+    """
     schema = pa.schema([(str(at), pa.string()) for at in range(len(columns))])
     block: list[Any] = []
     with translate_temp_file_os_errors(path):
         sink = pa.OSFile(str(path), "wb")
-    with sink:
+    with sink, DaemonThreadPoolExecutor(1, "raylite-csv") as thread:
         writer = pa.ipc.new_stream(sink, schema)
-        for block in reader.read_row_blocks():
+
+        def profile_and_spool(block: list[Any]) -> None:
             for column, cells in zip(columns, block, strict=True):
                 column.observe_cells(cells)
             with translate_temp_file_os_errors(
                 path
             ):  # an OSError of the reader is about the user's file instead
                 writer.write_batch(pa.RecordBatch.from_arrays(block, schema=schema))
-            report()
+
+        pending: Future[None] | None = None
+        try:
+            for block in reader.read_row_blocks():
+                if pending is not None:
+                    pending.result()
+                pending = thread.submit(profile_and_spool, block)
+                report()
+        finally:
+            if pending is not None:
+                pending.result()  # its error is about an earlier row than the reader's
         with translate_temp_file_os_errors(path):
             writer.close()
     return [cells[-1].as_py() or "" for cells in block]
