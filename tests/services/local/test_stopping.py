@@ -16,7 +16,7 @@ from raylite.actors.core.chunk import decode_header
 from raylite.actors.core.entry_writer import LogEntryWriter, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.follower.journal import Journal
-from raylite.actors.primary.outbox import PeerOutbox
+from raylite.actors.primary.outbox import PeerOutbox, SharedWalReads
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
@@ -135,7 +135,9 @@ def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
 
     async def main():
         tasks = []
-        outbox = PeerOutbox(window, print, print, lambda work: tasks.append(asyncio.ensure_future(work)))
+        outbox = PeerOutbox(
+            window, print, print, lambda work: tasks.append(asyncio.ensure_future(work)), SharedWalReads()
+        )
         outbox.send_or_queue(SendAppend("follower:0", 1, start, 0, 1, made.position, start))
         assert await asyncio.to_thread(pause.reached.wait, 30)
         tasks[0].cancel()

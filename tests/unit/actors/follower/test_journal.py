@@ -28,7 +28,7 @@ from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined, encode_record_fields
 from raylite.actors.follower.recovered_log import RecoveredLog
-from raylite.actors.follower.segment import list_segment_numbers
+from raylite.actors.follower.segment import list_segment_numbers, segment_path
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Corrupt, ForeignDirectory, StorageFailed, StorageFull, Unreachable
@@ -546,3 +546,20 @@ def test_a_part_whose_segments_were_removed_meanwhile_is_missed_and_ends_nothing
     with pytest.raises(Corrupt, match="a segment file is missing"):
         journal.read_unindexed_chunks("shop", part, position, 1000)
     journal.close()
+
+
+def test_segments_start_small_and_double(tmp_path):
+    def newest_mebibytes():
+        return segment_path(tmp_path, journal.newest_segment_number).stat().st_size >> 20
+
+    for _ in range(3):  # restarts alone do not make them grow
+        Journal.open(tmp_path, OWNER).close()
+    journal = Journal.open(tmp_path, OWNER)
+    journal.preallocate_segment_if_needed()
+    assert sum(one.stat().st_size for one in tmp_path.iterdir()) < 9 << 20
+    sizes = [newest_mebibytes()]
+    for _ in range(4):
+        journal.reserve_space(sizes[-1] << 20)
+        sizes.append(newest_mebibytes())
+    journal.close()
+    assert sizes == [8, 16, 32, 64, 64]

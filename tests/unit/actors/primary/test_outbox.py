@@ -1,6 +1,7 @@
 """The chunks of a large entry, which the outbox reads from the WAL for each peer."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,7 +9,8 @@ from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import RecentLogChunkWindow
-from raylite.actors.primary.outbox import PeerOutbox
+from raylite.actors.primary.outbox import PeerOutbox, SharedWalReads
+from raylite.policies import limits
 from raylite.policies.bookmark import empty_log_bookmark
 
 START = empty_log_bookmark("shop")
@@ -23,7 +25,11 @@ async def send_large_entry(overwritten_frames):
     wal.update(dict.fromkeys(overwritten_frames, bytes(4096)))
     sent, unavailable, work = [], [], []
     outbox = PeerOutbox(
-        window, lambda _, chunks: sent.extend(chunks), lambda *lost: unavailable.append(lost), work.append
+        window,
+        lambda _, chunks: sent.extend(chunks),
+        lambda *lost: unavailable.append(lost),
+        work.append,
+        SharedWalReads(),
     )
     outbox.send_or_queue(SendAppend("a", 1, START, 0, 2, writer.last_entry_position, START))
     await asyncio.gather(*work)
@@ -39,3 +45,15 @@ def test_chunks_from_the_wal_have_the_digest_of_the_entry():
 def test_overwritten_frame_is_never_sent(frame):
     sent, unavailable, _ = asyncio.run(send_large_entry([frame]))
     assert (sent, unavailable) == ([], [("a", 0)])
+
+
+def test_peers_share_the_latest_reads():
+    async def read_all(ordinals):
+        shared, reads = SharedWalReads(), []
+        chunk = SimpleNamespace(read_and_encode=lambda: reads.append(1))
+        await asyncio.gather(*(shared.read(ordinal, chunk) for ordinal in ordinals))
+        return len(reads)
+
+    kept = limits.MAX_SHARED_WAL_READS
+    assert asyncio.run(read_all([*range(kept)] * 5)) == kept
+    assert asyncio.run(read_all([*range(kept + 1), 0])) == kept + 2

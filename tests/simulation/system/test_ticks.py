@@ -1,0 +1,50 @@
+"""How often idle followers tick, and when the primaries of a host do."""
+
+import asyncio
+
+from tests.simulation.system.helpers import core_of, insert, used
+from tests.simulation.system.workload import prepared
+
+from raylite.actors.platform.machine import boottime
+from raylite.policies.config import Config
+
+
+def record_ticks(ticking):
+    times, tick = [], ticking.tick
+    ticking.tick = lambda now: times.append(boottime()) or tick(now)
+    return times
+
+
+def test_idle_follower_ticks_rarely_but_marks_a_write_as_synced_soon():
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        await asyncio.sleep(30)
+        store = system.service(core_of(system).members.current[0].follower)._log_store
+        ticks = record_ticks(store)
+        await asyncio.sleep(10)
+        assert 0 < len(ticks) < 20
+        for number in range(4):
+            await insert(database, number)
+            await asyncio.sleep(0.4)
+            assert not store.journal.needs_sync_mark
+
+    used(use)
+
+
+def test_hosted_primaries_tick_together():
+    async def use(system, driver):
+        names = [f"tenant-{number}" for number in range(12)]
+        databases = [await prepared(driver, name) for name in names]
+        await asyncio.sleep(2)
+        by_host = {}
+        for name, database in zip(names, databases, strict=True):
+            host = system.service(f"primary:{name}").write_batcher
+            by_host.setdefault(host, []).append(record_ticks(core_of(system, name)))
+            await insert(database, 1)
+            await asyncio.sleep(0.017)
+        await asyncio.sleep(1)
+        first, *others = (ticks[0] for ticks in max(by_host.values(), key=len))
+        assert others
+        assert all(abs((at - first + 0.05) % 0.1 - 0.05) < 0.003 for at in others)
+
+    used(use, config=Config(placement="shared"))
