@@ -14,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -21,6 +22,7 @@ from typing import Any
 
 import apsw
 import msgspec
+import psutil
 import ray
 from rich.console import Console
 from rich.table import Table
@@ -40,9 +42,6 @@ SESSIONS = 32
 SECONDS = 3.0
 SHOWN = 50
 ROWS, AT_ONCE = 200_000, 1000
-MARK = "RAYLITE_BENCHMARK"
-"""In the environment of all processes that a run has started."""
-os.environ.setdefault(MARK, str(os.getpid()))
 
 
 class Bare:
@@ -77,13 +76,13 @@ class Raylite:
         statement = self._database.with_session().prepare("SELECT max(rowid) AS n FROM t")
         return partial(statement.first, "n")
 
-    async def transactor(self) -> Once:
+    async def transactor(self, *, speculative: bool = False) -> Once:
         """See `Peer`."""
         session = self._database.with_session()
 
         async def transact() -> None:
             source, target = two_accounts()
-            async with session.transaction() as tx:
+            async with session.transaction(speculative=speculative) as tx:
                 add = tx.prepare("UPDATE accounts SET balance = balance + ? WHERE id = ?")
                 await tx.prepare("SELECT balance FROM accounts WHERE id = ?").bind(source).all()
                 await add.bind(-1, source).run()
@@ -131,17 +130,32 @@ async def lag_ms(write: Once, count: Once) -> float:
     return statistics.median(taken)
 
 
-def cpu_seconds() -> float:
-    """Processor time of this process and of all that it has started, which keep its environment."""
-    mark, ticks = f"{MARK}={os.environ[MARK]}".encode(), 0
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            if int(process.name) == os.getpid() or mark in (process / "environ").read_bytes():
-                user, system = (process / "stat").read_text().rpartition(")")[2].split()[11:13]
-                ticks += int(user) + int(system)
-        except OSError:  # it has ended
-            continue
-    return ticks / os.sysconf("SC_CLK_TCK")
+def processes_by_system(peers: Sequence[Peer]) -> list[list[int]]:
+    """Return the ids of each system's processes, including this client.
+
+    Another system's processes work in its folder. raylite has all other descendants of this process, and so Ray's too.
+    """
+    folders = [getattr(peer, "folder", None) for peer in peers]
+    working = {one.pid: Path(one.info["cwd"] or "/") for one in psutil.process_iter(["cwd"])}
+    found = [
+        {pid for pid, at in working.items() if folder and at.is_relative_to(folder)} for folder in folders
+    ]
+    others = {one.pid for one in psutil.Process().children(recursive=True)}.difference(*found)
+    return [[os.getpid(), *(pids or others)] for pids in found]
+
+
+def cpu_seconds(pids: Sequence[int]) -> dict[int, float]:
+    """Return the CPU time of each process that is still running."""
+    found: dict[int, float] = {}
+    for pid in pids:
+        with suppress(OSError):  # this is `clock_getcpuclockid`, which is finer than the ticks in /proc
+            found[pid] = time.clock_gettime(~pid << 3 | 2)
+    return found
+
+
+def cpu_ms_since(before: dict[int, float]) -> float:
+    """Return the CPU time that the processes have used since a call of `cpu_seconds`."""
+    return 1000 * sum(seconds - before[pid] for pid, seconds in cpu_seconds([*before]).items())
 
 
 async def _repeat(once: Once, until: float) -> int:
@@ -233,6 +247,10 @@ class Turns(msgspec.Struct):
     transaction_ms: list[float] = []
     transactions: list[float] = []
     primary_read_ms: list[float] = []
+    write_cpu_ms: list[float] = []
+    read_cpu_ms: list[float] = []
+    primary_read_cpu_ms: list[float] = []
+    transaction_cpu_ms: list[float] = []
 
 
 async def in_turns(peers: Sequence[Peer], sessions: int = SESSIONS) -> list[Turns]:
@@ -244,21 +262,35 @@ async def in_turns(peers: Sequence[Peer], sessions: int = SESSIONS) -> list[Turn
     counters = [await peer.counter() for peer in peers]
     transactors = [[await peer.transactor() for _ in range(sessions)] for peer in peers]
     for _ in range(ROUNDS):
-        each = zip(found, writers, readers, primary_readers, counters, transactors, strict=True)
-        for turns, write, read, read_primary, count, transact in each:
-            turns.write_ms.append(await one_round_ms(write[0]))
-            turns.read_ms.append(await one_round_ms(read[0]))
-            if read_primary is not None:
-                turns.primary_read_ms.append(await one_round_ms(read_primary))
+        each = zip(
+            found,
+            processes_by_system(peers),
+            writers,
+            readers,
+            primary_readers,
+            counters,
+            transactors,
+            strict=True,
+        )
+        for turns, pids, write, read, read_primary, count, transact in each:
+            for once, latencies, cpu in (
+                (write[0], turns.write_ms, turns.write_cpu_ms),
+                (read[0], turns.read_ms, turns.read_cpu_ms),
+                (read_primary, turns.primary_read_ms, turns.primary_read_cpu_ms),
+                (transact[0], turns.transaction_ms, turns.transaction_cpu_ms),
+            ):
+                if once is not None:
+                    before = cpu_seconds(pids)
+                    latencies.append(await one_round_ms(once))
+                    cpu.append(cpu_ms_since(before) / CALLS)
             if count is not None:
                 turns.lag_ms.append(await lag_ms(write[0], count))
-            before = cpu_seconds()
+            before = cpu_seconds(pids)
             turns.writes.append(await per_second(write))
-            turns.cpu_ms.append(1000 * (cpu_seconds() - before) / (turns.writes[-1] * SECONDS))
-            turns.reads.append(await per_second(read))
-            if transact[0] is not None:
-                turns.transaction_ms.append(await one_round_ms(transact[0]))
-                turns.transactions.append(await per_second([one for one in transact if one is not None]))
+            turns.cpu_ms.append(cpu_ms_since(before) / (turns.writes[-1] * SECONDS))
+            for callers, rates in ((read, turns.reads), (transact, turns.transactions)):
+                if callers[0] is not None:
+                    rates.append(await per_second([one for one in callers if one is not None]))
     for peer in peers:
         await peer.leave()
     return found

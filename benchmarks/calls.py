@@ -12,6 +12,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -19,12 +20,13 @@ from rich.console import Console
 from rich.table import Table
 
 import raylite
-from benchmarks.__main__ import Raylite, cpu_seconds, one_round_ms
+from benchmarks.__main__ import Raylite, cpu_ms_since, cpu_seconds, one_round_ms, processes_by_system
 from benchmarks.peers import ACCOUNTS, Once, Postgres, postgres, two_accounts
 from benchmarks.record import Recorder
 from raylite.router.execution.background import background
 
 CALL, TRANSACTION = "raylite, `db.call`", "raylite, `db.transaction()`"
+SPECULATIVE = "raylite, `db.transaction(speculative=True)`"
 INTERACTIVE, PROCEDURE = "PostgreSQL, interactive", "PostgreSQL, stored procedure"
 
 
@@ -63,6 +65,7 @@ async def measure(peer: Postgres | None, callers: int, rounds: int, seconds: flo
     makers: dict[str, Callable[[], Awaitable[Once]]] = {
         CALL: caller,
         TRANSACTION: Raylite(database).transactor,
+        SPECULATIVE: partial(Raylite(database).transactor, speculative=True),
     }
     if peer is not None:
         makers |= {INTERACTIVE: peer.transactor, PROCEDURE: peer.procedure_caller}
@@ -70,10 +73,11 @@ async def measure(peer: Postgres | None, callers: int, rounds: int, seconds: flo
     for _ in range(rounds):
         for way, many in ways:
             way.latency_ms.append(await one_round_ms(many[0]))
-            cpu, began = cpu_seconds(), time.monotonic()
+            system = peer if peer is not None and way.name in (INTERACTIVE, PROCEDURE) else Raylite(database)
+            cpu, began = cpu_seconds(processes_by_system([system])[0]), time.monotonic()
             count = sum(await asyncio.gather(*(repeat(once, began + seconds) for once in many)))
             way.per_second.append(count / (time.monotonic() - began))
-            way.cpu_ms.append(1000 * (cpu_seconds() - cpu) / count)
+            way.cpu_ms.append(cpu_ms_since(cpu) / count)
     total, moved = (await database.execute("SELECT sum(balance), sum(abs(balance)) FROM accounts"))[0]
     if total or not moved:
         raise SystemExit(f"the transfers left a total of {total}, and moved {moved}")

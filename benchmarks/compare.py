@@ -30,9 +30,9 @@ from rich.table import Table
 
 import raylite
 
-CALLS = 1000
+CALLS = 800
 CALLERS = 32
-HOSTED_DATABASES = 100
+HOSTED_DATABASES = 60
 KILLS = 3
 IDLE_SECONDS = 5
 INSERT = f"INSERT INTO t VALUES (1, '{'x' * 100}')"
@@ -208,7 +208,9 @@ def run_round(python: str, *options: str) -> dict[str, float]:
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
         # -P keeps this folder off sys.path, where http.py would shadow the standard library.
         command = [python, "-P", __file__, python, "--round-in", folder, *options]
-        subprocess.run(command, env=environment, timeout=ROUND_TIMEOUT_SECONDS, check=True)
+        subprocess.run(
+            command, env=environment, stdout=subprocess.DEVNULL, timeout=ROUND_TIMEOUT_SECONDS, check=True
+        )
         return dict(json.loads(Path(folder, "figures.json").read_text()))
 
 

@@ -21,6 +21,9 @@ import asyncpg
 import grpc.aio as _grpc_aio
 import redis.asyncio as _redis
 
+from benchmarks import dqlite
+from benchmarks.floor import Floor
+
 COPIES = 5
 COMMITTING = 3
 TEXT = "x" * 100
@@ -54,8 +57,8 @@ class Peer(Protocol):
         """Writes a row, by a connection of its own; returns once enough copies have it."""
         ...
 
-    async def reader(self) -> Once:
-        """Reads a row at a copy, by a connection of its own."""
+    async def reader(self) -> Once | None:
+        """Return a function that reads one row at a replica, or None if this system's replicas serve no reads."""
         ...
 
     async def primary_reader(self) -> Once | None:
@@ -81,21 +84,21 @@ class Postgres:
     setup = f"flushed by the primary and ANY {COMMITTING} of {COPIES} standbys"
 
     def __init__(self, programs: Path, folder: Path) -> None:
-        self._programs, self._folder = programs, folder
+        self._programs, self.folder = programs, folder
         self._user = "postgres" if os.geteuid() == 0 else None  # it refuses to run as root
         self._running: list[Path] = []
         self._connections: list[asyncpg.Connection] = []
 
     def start(self) -> None:
         """Returns once all standbys are there."""
-        primary = self._folder / "0"
+        primary = self.folder / "0"
         self._run("initdb", "-D", primary, "-U", "postgres", "-A", "trust", "--no-instructions")
         with open(primary / "postgresql.conf", "a") as settings:
-            settings.write(f"listen_addresses = ''\nunix_socket_directories = '{self._folder}'\n")
+            settings.write(f"listen_addresses = ''\nunix_socket_directories = '{self.folder}'\n")
         self._serve(0)
         for number in range(1, COPIES + 1):
-            source = f"host={self._folder} port=5432 user=postgres application_name=s{number}"
-            self._run("pg_basebackup", "-D", self._folder / str(number), "-d", source, "-R", "-c", "fast")
+            source = f"host={self.folder} port=5432 user=postgres application_name=s{number}"
+            self._run("pg_basebackup", "-D", self.folder / str(number), "-d", source, "-R", "-c", "fast")
             self._serve(number)
         names = ", ".join(f"s{number}" for number in range(1, COPIES + 1))
         self._sql(f"ALTER SYSTEM SET synchronous_standby_names = 'ANY {COMMITTING} ({names})'")
@@ -155,12 +158,12 @@ class Postgres:
         if not self._connections:
             await self._prepared(0, "SELECT 1")
         await self._connections[0].execute(f'CREATE DATABASE "{name}"')
-        connection = await asyncpg.connect(host=str(self._folder), user="postgres", database=name)
+        connection = await asyncpg.connect(host=str(self.folder), user="postgres", database=name)
         await connection.execute("CREATE TABLE t (a bigint)")
         await connection.close()
 
     async def _prepared(self, number: int, sql: str) -> Any:
-        connection = await asyncpg.connect(host=str(self._folder), port=5432 + number, user="postgres")
+        connection = await asyncpg.connect(host=str(self.folder), port=5432 + number, user="postgres")
         self._connections.append(connection)
         return await connection.prepare(sql)
 
@@ -170,17 +173,17 @@ class Postgres:
             self._run("pg_ctl", "stop", "-D", self._running.pop(), "-m", "immediate")
 
     def _serve(self, number: int) -> None:
-        folder = self._folder / str(number)
+        folder = self.folder / str(number)
         log = folder / "log"
         self._run("pg_ctl", "start", "-w", "-D", folder, "-l", log, "-o", f"-p {5432 + number}")
         self._running.append(folder)
 
     def _sql(self, text: str) -> None:
-        self._run("psql", "-h", self._folder, "-U", "postgres", "-qc", text)
+        self._run("psql", "-h", self.folder, "-U", "postgres", "-qc", text)
 
     def _run(self, program: str, *arguments: object) -> None:
         command = [self._programs / program, *map(str, arguments)]
-        subprocess.run(command, check=True, cwd=self._folder, user=self._user, stdout=subprocess.DEVNULL)
+        subprocess.run(command, check=True, cwd=self.folder, user=self._user, stdout=subprocess.DEVNULL)
 
 
 class Redis:
@@ -192,7 +195,7 @@ class Redis:
     )
 
     def __init__(self, program: str, folder: Path) -> None:
-        self._program, self._folder = program, folder
+        self._program, self.folder = program, folder
         self._ports = free_ports(COPIES + 1)
         self._running: list[subprocess.Popen[bytes]] = []
         self._clients: list[Any] = []
@@ -200,7 +203,7 @@ class Redis:
     def start(self) -> None:
         """Returns before its replicas are there; the first write waits for them."""
         for number, port in enumerate(self._ports):
-            folder = self._folder / str(number)
+            folder = self.folder / str(number)
             folder.mkdir()
             source = ["--replicaof", f"127.0.0.1 {self._ports[0]}"] if number else []
             durable = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
@@ -251,7 +254,7 @@ class Etcd:
     setup = f"flushed by {COMMITTING} of {COPIES} members"
 
     def __init__(self, program: str, folder: Path) -> None:
-        self._program, self._folder = program, folder
+        self._program, self.folder = program, folder
         self._ports, self._clients = free_ports(COPIES), free_ports(COPIES)
         self._running: list[subprocess.Popen[bytes]] = []
         self._channels: list[Any] = []
@@ -266,7 +269,7 @@ class Etcd:
             clients = ["--listen-client-urls", client, "--advertise-client-urls", client]
             cluster = ["--initial-cluster", members, "--data-dir", str(number), "--log-level", "error"]
             command = [self._program, "--name", str(number), *peers, *clients, *cluster]
-            self._running.append(subprocess.Popen(command, cwd=self._folder, stderr=subprocess.DEVNULL))
+            self._running.append(subprocess.Popen(command, cwd=self.folder, stderr=subprocess.DEVNULL))
 
     async def writer(self) -> Once:
         """See `Peer`. The message is a PutRequest: key, value."""
@@ -304,7 +307,7 @@ class Etcd:
 @contextmanager
 def running(folder: Path) -> Generator[Sequence[Peer]]:
     """All that are installed, each in a folder of its own."""
-    peers: list[Postgres | Redis | Etcd] = []
+    peers: list[Postgres | Redis | Etcd | dqlite.Dqlite | Floor] = []
     programs, server, etcd = _postgres_programs(), shutil.which("redis-server"), shutil.which("etcd")
     if programs is not None:
         peers.append(Postgres(programs, _own(folder / "postgres")))
@@ -312,6 +315,9 @@ def running(folder: Path) -> Generator[Sequence[Peer]]:
         peers.append(Redis(server, _own(folder / "redis")))
     if etcd is not None:
         peers.append(Etcd(etcd, _own(folder / "etcd")))
+    if dqlite.is_installed():
+        peers.append(dqlite.Dqlite(_own(folder / "dqlite"), free_ports(COPIES), TEXT))
+    peers.append(Floor(_own(folder / "floor"), TEXT))
     try:
         for peer in peers:
             peer.start()
