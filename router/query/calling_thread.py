@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator
 
 class _ThreadState(threading.local):
     loop: asyncio.AbstractEventLoop | None = None
+    may_block = True
 
 
 _state = _ThreadState()
@@ -31,9 +32,20 @@ def run_step(loop: asyncio.AbstractEventLoop, step: Callable[[], object]) -> Non
         _state.loop = outer
 
 
-def is_active() -> bool:
-    """Return whether the current coroutine still runs on its calling thread, where it may block."""
-    return _state.loop is not None
+def may_block() -> bool:
+    """Return whether the current coroutine still runs on its calling thread, and may block there."""
+    return _state.loop is not None and _state.may_block
+
+
+@contextlib.contextmanager
+def writes_on_event_loop() -> Generator[None]:
+    """Send this thread's writes from the event loop, which receives a response even after an interrupt."""
+    outer = _state.may_block
+    try:
+        _state.may_block = False
+        yield
+    finally:
+        _state.may_block = outer
 
 
 @types.coroutine

@@ -77,7 +77,7 @@ class Router:
         needs_writer, state = query.transaction or query.key, self._routing_state
         if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
             return ReadRequest(query, state, permit)
-        if calling_thread.is_active() and query.mode in BLOCKING_WRITE_MODES:
+        if calling_thread.may_block() and query.mode in BLOCKING_WRITE_MODES:
             route = state.route_directory.cached_route(self.name)
             if (
                 route is not None

@@ -16,6 +16,7 @@ from raylite.router.client.sync import Database
 from raylite.router.dbapi import errors as dbapi_errors
 from raylite.router.dbapi.connection import Connection, Cursor
 from raylite.router.execution.session_order import SessionAsker
+from raylite.router.query import calling_thread
 
 _NON_WRITING_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "BEGIN", "SAVEPOINT", "ROLLBACK"})
 _COMMIT_KEYWORDS: Final = frozenset({"COMMIT", "END", "RELEASE"})
@@ -150,7 +151,8 @@ class ShellConnection:
         """
         self._session_query_executor.cancelled_query_reply = None
         try:
-            yield
+            with calling_thread.writes_on_event_loop():
+                yield
         except KeyboardInterrupt:
             self._interrupted_statement_outcome = outcome
             raise
