@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import platform
 import re
 import socket
 import subprocess
@@ -14,6 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from raylite.actors.cluster import ray_private
+from raylite.actors.platform import machine
 from raylite.policies.errors import ParameterError
 
 LOOPBACK_IP = "127.0.0.1"
@@ -153,7 +153,7 @@ def patch_ray_process_commands() -> AbstractContextManager[None]:
 def _add_fork_server(command: list[str]) -> list[str]:
     """Return the raylet's command line, changed so that `fork_server.py` starts the workers."""
     sockets = [part.partition("=")[2] for part in command if part.startswith("--raylet_socket_name=")]
-    if platform.system() != "Linux" or not sockets:  # macOS's system libraries do not survive a fork
+    if not (sockets and machine.current_machine.supports_fork_server()):
         return command
     client = [sys.executable, "-S", "-P", str(Path(__file__).with_name("fork_client.py"))]
     path, option = f"{sockets[0]}.fork", "--python_worker_command="

@@ -161,6 +161,10 @@ class Machine:
         """
         return _os_system_calls.limit_address_space_growth(extra_bytes)
 
+    def supports_fork_server(self) -> bool:
+        """Return whether Ray's workers can be forked from a process that has imported Ray."""
+        return _os_system_calls.supports_fork_server()
+
     def inherit_oom_score(self) -> None:
         """Make the kernel's OOM killer treat this process like its parent, if the kernel has one and allows it."""
         _os_system_calls.inherit_oom_score()

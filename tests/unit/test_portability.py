@@ -61,6 +61,8 @@ def test_only_the_machine_makes_calls_that_differ_on_macos():
         if path.parent.name != "kernel" and SUSPECT.search(source) and (names := unportable(source)):
             found[str(path.relative_to(ROOT))] = names
     assert "raylite.actors.platform.kernel" in found.pop("actors/platform/machine.py")
+    for name in ("client", "server"):  # they run only if `Machine.supports_fork_server`
+        del found[f"actors/cluster/fork_{name}.py"]
     assert found == {}, "move these calls behind actors/platform/machine.py"
 
 

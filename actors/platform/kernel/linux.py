@@ -102,6 +102,11 @@ def limit_address_space_growth(extra_bytes: int) -> bool:
     return True
 
 
+def supports_fork_server() -> bool:
+    """Return True, because a forked child of a single-threaded process can keep running."""
+    return True
+
+
 def inherit_oom_score() -> None:
     """Set this process's `oom_score_adj` to its parent's, so that the OOM killer treats both alike.
 

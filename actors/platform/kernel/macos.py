@@ -152,6 +152,11 @@ def limit_address_space_growth(extra_bytes: int) -> bool:
     return False
 
 
+def supports_fork_server() -> bool:
+    """Return False, because the system libraries can crash in a forked child."""
+    return False
+
+
 def inherit_oom_score() -> None:
     """Do nothing. macOS has no OOM killer score."""
 
