@@ -30,13 +30,13 @@ def shop():
 @pytest.fixture
 def sent(monkeypatch):
     """The queries that handles start. No read takes the direct path."""
-    queries, begin = [], HandleRouter.start_query
+    queries, begin = [], HandleRouter.create_request
 
     def record(self, query, permit=None):
         queries.append(query)
         return begin(self, query, permit)
 
-    monkeypatch.setattr(HandleRouter, "start_query", record)
+    monkeypatch.setattr(HandleRouter, "create_request", record)
     monkeypatch.setattr(HandleRouter, "try_read_on_calling_thread", lambda *_, **__: None)
     return queries
 

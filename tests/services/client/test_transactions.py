@@ -169,13 +169,13 @@ def test_run_transaction_does_not_repeat_a_function_that_has_committed(shop: Dat
 
 
 def test_empty_transaction_sends_no_request(shop: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    sent, begin = list[Mode](), Router.start_query
+    sent, begin = list[Mode](), Router.create_request
 
     def recorded(router: Router, query: Query, *options: Any) -> Any:
         sent.append(query.mode)
         return begin(router, query, *options)
 
-    monkeypatch.setattr(Router, "start_query", recorded)
+    monkeypatch.setattr(Router, "create_request", recorded)
     with shop.transaction():
         pass
     with shop.transaction() as tx:

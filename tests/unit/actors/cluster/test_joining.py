@@ -175,7 +175,7 @@ def test_what_is_left_of_a_start_that_was_killed_is_ended_by_the_next_one(
     assert not temporary.exists()
 
 
-def _fail(_: Path) -> ClusterFile:
+def _fail(*_: Path) -> ClusterFile:
     raise Unreachable("a new one", "this is a test")
 
 

@@ -27,7 +27,9 @@ def up(tmp_path, monkeypatch):
         nodes, "load_registry_start_args", lambda: SimpleNamespace(settings=settings, sites=sites)
     )
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
-    monkeypatch.setattr(cluster, "_start_cluster", lambda path, _, __, start: ("", start(path, (), None)))
+    monkeypatch.setattr(
+        cluster, "_start_cluster", lambda path, _, __, start, dashboard: ("", start(path, (), None))
+    )
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
 
     def run(fault, *options):

@@ -23,7 +23,7 @@ from raylite.router.cli.main import main
 def up(tmp_path, monkeypatch):
     """Return a function that runs `raylite up`. It fails a test that would start Ray."""
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr(cluster, "start_ray_head_node", lambda _: pytest.fail("Ray was started"))
+    monkeypatch.setattr(cluster, "start_ray_head_node", lambda *_: pytest.fail("Ray was started"))
     return lambda *options: CliRunner().invoke(main, ["up", "--data", str(tmp_path), *options])
 
 
@@ -65,7 +65,9 @@ def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
     started = {}
     monkeypatch.setattr(system, "running_system_settings", lambda: None)
     monkeypatch.setattr(system, "start_system", lambda *_, **options: started.update(options))
-    monkeypatch.setattr(cluster, "_start_cluster", lambda path, _, __, start: ("", start(path, (), None)))
+    monkeypatch.setattr(
+        cluster, "_start_cluster", lambda path, _, __, start, dashboard: ("", start(path, (), None))
+    )
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
     assert up("--set", "result_rows=10", "--set", "result_bytes=1MiB").exit_code == 0
     assert started["overrides"] == {"result_rows": 10, "result_bytes": 1 << 20}
@@ -116,7 +118,9 @@ def test_running_system_refuses_an_option_that_it_would_ignore(up, monkeypatch, 
 
 def test_up_names_the_variables_for_ray_jobs(up, monkeypatch):
     monkeypatch.setattr(
-        cluster, "start_raylite_system", lambda *_, **__: {"started": True, "token": "secret"}
+        cluster,
+        "start_raylite_system",
+        lambda *_, **__: {"started": True, "dashboard": "http://here", "token": "secret"},
     )
     assert "RAY_AUTH_TOKEN" in up().stderr
 
