@@ -51,6 +51,9 @@ class Kernel(Protocol):
     def limit_address_space_growth(self, extra_bytes: int) -> bool:
         """Limit the growth of this process's address space to `extra_bytes`. Return False if unsupported."""
 
+    def supports_fork_server(self) -> bool:
+        """Return whether a forked child of a single-threaded process can keep running without an exec."""
+
     def inherit_oom_score(self) -> None:
         """Make the OOM killer treat this process like its parent, where possible."""
 
