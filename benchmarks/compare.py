@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import count, cycle
@@ -30,9 +30,10 @@ from rich.table import Table
 
 import raylite
 
-CALLS = 800
+PASSES = 10
 CALLERS = 32
-HOSTED_DATABASES = 60
+TRANSFERS_PER_CALLER = 3
+POOL_OF_HOSTED_DATABASES = 40
 KILLS = 3
 IDLE_SECONDS = 5
 INSERT = f"INSERT INTO t VALUES (1, '{'x' * 100}')"
@@ -44,13 +45,17 @@ IDLE_WAIT_SECONDS = 60
 ROUND_TIMEOUT_SECONDS = 900
 
 
-def cpu_seconds() -> float:
-    """Return the CPU time of this process and its descendants, which include Ray's processes."""
-    total = 0.0
-    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
-        with suppress(psutil.NoSuchProcess):
-            total += sum(process.cpu_times()[:4])
-    return total
+def all_processes() -> dict[psutil.Process, float]:
+    """Return this process and its descendants, which include Ray's processes, for `cpu_seconds`."""
+    return dict.fromkeys((psutil.Process(), *psutil.Process().children(recursive=True)), 0.0)
+
+
+def cpu_seconds(processes: dict[psutil.Process, float]) -> float:
+    """Update the CPU time of each process that is still running, and return the total."""
+    for process in processes:
+        with suppress(OSError):  # this is `clock_getcpuclockid`, which is finer than the ticks in /proc
+            processes[process] = time.clock_gettime(~process.pid << 3 | 2)
+    return sum(processes.values())
 
 
 def wait_until_idle() -> None:
@@ -59,26 +64,38 @@ def wait_until_idle() -> None:
         raise TimeoutError(f"the machine did not become idle within {IDLE_WAIT_SECONDS} s")
 
 
-def time_calls(name: str, operation: Callable[[], object], calls: int = CALLS) -> dict[str, float]:
-    """Return an operation's median latency and its mean CPU time in all processes, in milliseconds."""
+def time_in_turns(operations: dict[str, tuple[Callable[[], object], int]], passes: int) -> dict[str, float]:
+    """Return each operation's median latency and its mean CPU time in all processes, in milliseconds.
+
+    Each pass calls every operation the given number of times. A shared machine's speed changes within seconds, so
+    many short passes vary less than one long measurement.
+    """
     wait_until_idle()
-    latencies, cpu_before = list[float](), cpu_seconds()
-    for _ in range(calls):
-        began = time.perf_counter()
-        operation()
-        latencies.append(time.perf_counter() - began)
-    cpu = (cpu_seconds() - cpu_before) / calls
-    return {name: 1000 * statistics.median(latencies), f"{name}, CPU": 1000 * cpu}
+    processes = all_processes()
+    latencies, cpu = {name: list[float]() for name in operations}, dict.fromkeys(operations, 0.0)
+    for _ in range(passes):
+        for name, (operation, calls) in operations.items():
+            cpu[name] -= cpu_seconds(processes)
+            for _ in range(calls):
+                began = time.perf_counter()
+                operation()
+                latencies[name].append(time.perf_counter() - began)
+            cpu[name] += cpu_seconds(processes)
+    figures: dict[str, float] = {}
+    for name, taken in latencies.items():
+        figures |= {name: 1000 * statistics.median(taken), f"{name}, CPU": 1000 * cpu[name] / len(taken)}
+    return figures
 
 
 def measure_idle() -> dict[str, float]:
     """Return the CPU use and the proportional memory of all processes."""
     time.sleep(3)  # replicas start one after another
     wait_until_idle()
-    before, memory = cpu_seconds(), 0
+    processes = all_processes()
+    before, memory = cpu_seconds(processes), 0
     time.sleep(IDLE_SECONDS)
-    used = cpu_seconds() - before
-    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+    used = cpu_seconds(processes) - before
+    for process in processes:
         with suppress(psutil.NoSuchProcess):
             memory += process.memory_full_info().pss
     return {"idle CPU, millicores": 1000 * used / IDLE_SECONDS, "idle memory, MB": memory / 1e6}
@@ -92,39 +109,29 @@ def transfer(database: raylite.Database) -> None:
         transaction.execute(ADD, [1, 2])
 
 
-async def concurrent_transfer_ms() -> float:
-    """Return the time per transfer of many callers. Transactions are speculative, if this raylite allows it."""
-    database, each = await raylite.connect_async("bench"), CALLS // CALLERS
+async def transfer_concurrently(database: raylite.AsyncDatabase) -> None:
+    """Run the transfers of many callers. The transactions are speculative, if this raylite has that option."""
     options = dict.fromkeys({"speculative"} & inspect.signature(database.transaction).parameters.keys(), True)
 
     async def run_transfers() -> None:
-        for _ in range(each):
+        for _ in range(TRANSFERS_PER_CALLER):
             async with database.transaction(**options) as transaction:
                 await transaction.execute(BALANCE, [1])
                 await transaction.execute(ADD, [-1, 1])
                 await transaction.execute(ADD, [1, 2])
 
-    began = time.perf_counter()
     await asyncio.gather(*(run_transfers() for _ in range(CALLERS)))
-    return 1000 * (time.perf_counter() - began) / (each * CALLERS)
 
 
-def measure_hosted() -> dict[str, float]:
-    """Measure the creation of a hosted database with its first write, and writes to many such databases in turn."""
-    databases, numbers = list[raylite.Database](), count()
-
-    def create() -> None:
-        databases.append(raylite.connect(f"tenant-{next(numbers)}", create=True, placement="shared"))
-        databases[-1].exec("CREATE TABLE t (a INTEGER, b TEXT)")
-
-    for _ in range(4):  # these start the hosts
-        create()
-    created, turns = time_calls("create", create, HOSTED_DATABASES), cycle(databases)
-    return created | time_calls("hosted write", lambda: next(turns).execute(INSERT))
+def create_hosted(numbers: Iterator[int]) -> raylite.Database:
+    """Create a hosted database, and write to it."""
+    database = raylite.connect(f"tenant-{next(numbers)}", create=True, placement="shared")
+    database.exec("CREATE TABLE t (a INTEGER, b TEXT)")
+    return database
 
 
-def measure_http(data: Path) -> dict[str, float]:
-    """Measure a write through the HTTP gateway."""
+def http_writer(data: Path) -> Callable[[], None]:
+    """Start the HTTP gateway, and return a function that writes through it."""
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     serve = [
@@ -145,7 +152,7 @@ def measure_http(data: Path) -> dict[str, float]:
         if b'"success":true' not in (response := connection.getresponse().read()):
             raise RuntimeError(response.decode())
 
-    return time_calls("HTTP write", write)
+    return write
 
 
 def failover_ms(database: raylite.Database) -> float:
@@ -174,20 +181,28 @@ def measure_round(folder: Path) -> dict[str, float]:
     first_answer_ms = 1000 * (time.perf_counter() - began)
     database.exec("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER)")
     database.exec("INSERT INTO accounts VALUES (1, 0), (2, 0)")
-    return {
-        "first answer": first_answer_ms,
-        **measure_idle(),
-        "failover": statistics.median(failover_ms(database) for _ in range(KILLS)),
-        **time_calls("write", database.prepare("INSERT INTO t VALUES (?, ?)").bind(1, "x" * 100).run),
-        **time_calls("transfer", partial(transfer, database)),
-        f"transfer, {CALLERS} callers": asyncio.run(concurrent_transfer_ms()),
-        **time_calls(
-            "read at the primary", database.prepare("SELECT * FROM t WHERE rowid = 1").all, 10 * CALLS
-        ),
-        **measure_http(folder / "data"),
-        **measure_hosted(),
-        **time_calls("load", lambda: database.load("loaded", csv), 1),
-    }
+    figures = {"first answer": first_answer_ms, **measure_idle()}
+    figures["failover"] = statistics.median(failover_ms(database) for _ in range(KILLS))
+    with asyncio.Runner() as runner:
+        shared = runner.run(raylite.connect_async("bench"))
+        many = f"{CALLERS * TRANSFERS_PER_CALLER} transfers of {CALLERS} callers"
+        figures |= time_in_turns(
+            {
+                "control: a Python loop": (lambda: sum(n * n for n in range(50_000)), 10),
+                "write": (database.prepare("INSERT INTO t VALUES (?, ?)").bind(1, "x" * 100).run, 100),
+                "transfer": (partial(transfer, database), 60),
+                many: (lambda: runner.run(transfer_concurrently(shared)), 1),
+                "read at the primary": (database.prepare("SELECT * FROM t WHERE rowid = 1").all, 500),
+                "HTTP write": (http_writer(folder / "data"), 50),
+            },
+            PASSES,
+        )
+    figures |= time_in_turns({"load": (lambda: database.load("loaded", csv), 1)}, 1)
+    create = partial(create_hosted, count())
+    hosted = cycle([create() for _ in range(POOL_OF_HOSTED_DATABASES)])
+    return figures | time_in_turns(
+        {"create": (create, 5), "hosted write": (lambda: next(hosted).execute(INSERT), 120)}, PASSES
+    )
 
 
 def measure_bare_ray() -> dict[str, float]:
