@@ -11,6 +11,7 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.stream.codec import (
     FRAME_HEADER_STRUCT,
+    GOAWAY,
     REPLY_FRAME_KIND,
     REQUEST_FRAME_KIND,
     Frame,
@@ -78,7 +79,7 @@ class BlockingConnection:
         weakref.finalize(self, self._socket.close).atexit = False  # exit handlers may still run queries
 
     def send(self, query: Query, seconds: float) -> None:
-        """Send a query within `seconds`. After any error but `NoReply`, the actor has not received it."""
+        """Send a query within `seconds`. After an error, the actor has not received it."""
         if os.getpid() != self._creator_pid:
             raise Unreachable(
                 self._actor_name,
@@ -97,17 +98,22 @@ class BlockingConnection:
         try:
             self._socket.settimeout(seconds)
             self._socket.sendall(request)
-        except OSError as error:
-            raise self._no_reply_error(error) from error
+        except OSError as error:  # the actor discards an incomplete frame
+            self.shut_down()
+            raise Unreachable(
+                self._actor_name, f"could not send the query: {describe_exception(error)}"
+            ) from error
 
     def receive(self, seconds: float) -> Answer | Failure | None:
-        """Return the response to the query, or raise `NoReply`.
+        """Return the response to the query, or raise `NoReply`. Raise `Unreachable` if the query never ran.
 
         Return None if the response is still incomplete after `seconds`. A later call continues to wait for it.
         """
         self._deadline = boottime() + seconds
         try:
             frame = self._read_frame()
+            if frame.kind == GOAWAY and frame.request_number < self._last_request_number:
+                raise Unreachable(self._actor_name, "the actor stopped before it received the query")
             response = decode_wire_message(frame.payload)
             is_reply = frame.kind == REPLY_FRAME_KIND and frame.request_number == self._last_request_number
             if not is_reply or not isinstance(response, (Answer, Failure)):
@@ -117,7 +123,10 @@ class BlockingConnection:
         except TimeoutError:
             return None
         except (OSError, ProtocolViolation) as error:
-            raise self._no_reply_error(error) from error
+            self.shut_down()
+            raise NoReply(
+                self._actor_name, f"no reply to the query arrived ({describe_exception(error)})"
+            ) from error
         self.is_idle = True
         return response
 
@@ -131,10 +140,6 @@ class BlockingConnection:
                 OSError
             ):  # `SSLSocket.shutdown` would switch the other thread to plain text
                 socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
-
-    def _no_reply_error(self, cause: Exception) -> NoReply:
-        self.shut_down()
-        return NoReply(self._actor_name, f"no reply to the query arrived ({describe_exception(cause)})")
 
     def _read_frame(self) -> Frame:
         """Read the next frame before the deadline."""

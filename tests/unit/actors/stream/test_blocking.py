@@ -107,6 +107,34 @@ def test_pool_is_bounded_and_never_reuses_a_connection_that_owes_a_response(monk
     run_on("uvloop", body)
 
 
+@pytest.mark.parametrize("moment", ["unread", "unsent", "running"])
+def test_query_to_a_stopping_actor_is_in_doubt_only_if_it_was_received(moment):
+    async def body():
+        received = []
+        server = await Server.start(
+            LISTENER, lambda *given: received.append(given[0]) or echo(*given), "127.0.0.1"
+        )
+        connection = await asyncio.to_thread(dial, server.endpoint)
+        connection.send(asked(1), 30.0)
+        await asyncio.to_thread(connection.receive, 30.0)
+        if moment != "unsent":
+            connection.send(asked("silence"), 30.0)
+        if moment == "running":
+            await until(lambda: len(received) == 2)
+        received[0].begin_shutdown()
+        await server.stop()
+
+        def finish():
+            if moment == "unsent":
+                connection.send(asked(1), 30.0)
+            connection.receive(30.0)
+
+        with pytest.raises(NoReply if moment == "running" else Unreachable):
+            finish()
+
+    run_on("uvloop", body)
+
+
 def test_it_goes_only_to_the_actor_that_it_means_and_that_has_its_key() -> None:
     def use(endpoint: Endpoint) -> None:
         stranger = Identity("driver", "enam", derive_auth_key(b"another", "system"))
