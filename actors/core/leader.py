@@ -87,7 +87,7 @@ class MembershipChange:
         return self.propose_if_caught_up()
 
     def propose_if_caught_up(self) -> list[ProposeMembers]:
-        """Propose the joint membership if every new follower has stored all committed entries."""
+        """Propose the joint membership if every new follower has stored all committed entries and a membership."""
         if (
             not self.target_members
             or self._proposed_members is not None
@@ -142,7 +142,8 @@ class MembershipChange:
         newcomers = [member for member in self.target_members if member not in current]
         committed = self._commit_index.committed_chunk_ordinal
         return self.target_members != current and all(
-            self._voters.acked_chunk_ordinal(one) >= committed for one in newcomers
+            self._voters.acked_chunk_ordinal(one) >= committed and self._voters.can_join_takeover(one)
+            for one in newcomers
         )
 
     def _propose_members(self, members: Members) -> list[ProposeMembers]:
@@ -506,6 +507,7 @@ class Leader:
             has_space=reply.has_space,
             wall_us=reply.wall_clock_us,
         )
+        peer.log_has_membership = reply.log_has_membership
         self.has_follower_low_on_space = self.has_follower_low_on_space or not reply.has_space
         ordinal = self.chunk_window.chunk_ordinal_after_position(reply.match_position)
         if ordinal is None:
@@ -520,7 +522,10 @@ class Leader:
         if peer.follower_member is not None and ordinal > self.commit_index.committed_chunk_ordinal:
             effects += self._advance_commit(now)
         effects += self._append_sender.send_pending_chunks(peer, now)
-        if not reply.log_has_membership and peer.follower_member in self.members.all_members:
+        if not reply.log_has_membership and peer.follower_member in (
+            *self.members.all_members,
+            *self._membership_change.target_members,
+        ):
             effects += self._membership_change.propose_current_members()
         if self._membership_change.target_members:
             effects += self._membership_change.propose_if_caught_up()

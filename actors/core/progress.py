@@ -77,6 +77,7 @@ class PeerProgress:
         self._inflight_messages: deque[tuple[int, int, float]] = deque()
         self._inflight_bytes = 0
         self._has_catch_up_fetch_failed = False
+        self.log_has_membership = False
         self.has_no_log = self.has_low_disk_space = self.is_disk_full = False
         self.acked_position_while_lagging: Bookmark | None = None
         self.chunk_window_start_at_last_fetch = position

@@ -54,6 +54,10 @@ class Voters:
         """Return this follower's match index: it has acknowledged every log chunk whose ordinal is lower."""
         return self._followers[member].acked_chunk_ordinal
 
+    def can_join_takeover(self, member: Member) -> bool:
+        """Return whether the follower's log has a membership. Without one, the follower promises no epoch."""
+        return self._followers[member].log_has_membership
+
     def lease_expires_at(self) -> float:
         """Return when the leader's lease expires.
 
