@@ -91,6 +91,7 @@ class MembershipChange:
         if (
             not self.target_members
             or self._proposed_members is not None
+            or self._uncommitted_membership_entry_end
             or not self._are_new_followers_caught_up()
         ):
             return []

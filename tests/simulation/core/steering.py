@@ -257,7 +257,7 @@ def torn_change(system: System) -> None:
         system.start_primary()
         cut(system, side, [system.newest.name])
 
-    system.watch(Moment.PROPOSED, nth_time(1, proposed))
+    system.watch(Moment.PROPOSED, nth_time(2, proposed))  # the first repeats the current members
     at(system, 0.5, begin)
     at(system, 4.0, partial(heal, system))
 

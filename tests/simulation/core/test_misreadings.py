@@ -151,7 +151,7 @@ MISREADINGS = [
         Cores(primary=led_by(mutant_leaders.EndsChangesEarly)),
         steered(steering.torn_change),
         Checker.COMMITTED,
-        seed=58,
+        seed=88,
     ),
     Misreading(
         "a repeated or late rebase drops what was acknowledged since",
