@@ -49,9 +49,11 @@ def main() -> None:
     parser.add_argument("--databases", type=int, default=4)
     recorder = Recorder("awake", parser)
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
+        began = time.monotonic()
         raylite.init(data_dir=folder, placement="dedicated")
+        figures = {"start_seconds": time.monotonic() - began}
         try:
-            figures = measure(Path(folder), recorder.arguments.databases)
+            figures |= measure(Path(folder), recorder.arguments.databases)
         finally:
             raylite.shutdown()
     Console().print(figures)
