@@ -181,12 +181,16 @@ class StatementMeta(msgspec.Struct, frozen=True, array_like=True):
     own_changes: int = 0
 
 
-class Rows(msgspec.Struct, frozen=True, array_like=True):
-    """The result of one statement. Each row has one value for each name in `columns`."""
+class Rows(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """The result of one statement. Each row has one value for each name in `columns`.
+
+    `declared_types` has each column's type from its table's definition, or None for an expression. It may be empty.
+    """
 
     columns: tuple[str, ...]
     rows: list[tuple[Value, ...]]
     meta: StatementMeta
+    declared_types: tuple[str | None, ...] = ()
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -8,7 +8,6 @@ from itertools import chain
 from typing import Protocol
 
 import apsw
-import msgspec
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection, Row
@@ -117,9 +116,7 @@ class ResultBatcher:
         if (
             self._authorizer.was_called_since_reset
         ):  # SQLite compiled the statement again, so the schema may have changed
-            run.compiled_statement = msgspec.structs.replace(
-                run.compiled_statement, columns=self._read_column_names(statement)
-            )
+            self._refresh_columns(statement, run)
         first = StatementRun(run.compiled_statement, run.started_at, 0)
         first.rows, first.duration_seconds = run.rows, boottime() - run.started_at
         seconds = sink.open_with_first_batch(
@@ -149,16 +146,14 @@ class ResultBatcher:
             raise translate_error(error, self._database_path) from error
         sink.store_next_batch(batch, is_last=True)
 
-    def _read_column_names(self, statement: Statement) -> tuple[str, ...]:
-        """Compile the running statement a second time, and return the names of its columns."""
-        names: list[str] = []
+    def _refresh_columns(self, statement: Statement, run: StatementRun) -> None:
+        """Compile the running statement a second time, to learn its current columns."""
 
         def read_columns(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
-            names.extend(name for name, _ in cursor.get_description())
+            run.compiled_statement = run.compiled_statement.with_columns_of(cursor)
             return not cursor.has_vdbe
 
         cursor = self._connection.cursor()
         cursor.set_exec_trace(read_columns)
         with suppress(apsw.ExecTraceAbort):
             cursor.execute(statement.sql, statement.params, can_cache=False)
-        return tuple(names)

@@ -45,6 +45,7 @@ from raylite.actors.sqlite.connection import (
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1MetadataTracker
 from raylite.actors.sqlite.deadline import QueryDeadline
+from raylite.actors.sqlite.describe import register_describe_function
 from raylite.actors.sqlite.digest import digest_database_pages
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
 from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
@@ -177,6 +178,7 @@ class Engine:
             )
             if not in_process:  # an in-process reader forwards queries that need them to its replica
                 register_sql_functions(self.connection)
+                register_describe_function(self.connection)
                 self.connection.create_scalar_function("changes", self.query_tracer.sql_changes_function, 0)
             if on_primary:
                 self.connection.create_scalar_function(

@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+import apsw
 import msgspec
 
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.policies import limits
+
+_MAX_DECLARED_TYPE_CHARACTERS: Final = 100
+"""The length at which a declared type is cut off, because types do not count towards the size of a result."""
+
+
+def column_names_and_types(cursor: apsw.Cursor) -> tuple[tuple[str, ...], tuple[str | None, ...]]:
+    """Return the names and the declared types of a compiled statement's result columns."""
+    described = cursor.get_description()
+    types = [declared and declared[:_MAX_DECLARED_TYPE_CHARACTERS] for _, declared in described]
+    return tuple([name for name, _ in described]), tuple(types)
 
 
 class CompiledStatement(msgspec.Struct, frozen=True):
@@ -19,6 +32,7 @@ class CompiledStatement(msgspec.Struct, frozen=True):
         reads_rows: Whether it must read the rows that it returns or changes.
         change_count_covers_all_writes: Whether SQLite's change counter covers everything that it writes.
         total_column_name_length: The total length of the column names.
+        declared_types: The declared types of its result columns.
     """
 
     sql: str
@@ -28,6 +42,12 @@ class CompiledStatement(msgspec.Struct, frozen=True):
     reads_rows: bool
     change_count_covers_all_writes: bool
     total_column_name_length: int
+    declared_types: tuple[str | None, ...] = ()
+
+    def with_columns_of(self, cursor: apsw.Cursor) -> CompiledStatement:
+        """Return a copy with the columns of the same statement after it was compiled again."""
+        columns, declared_types = column_names_and_types(cursor)
+        return msgspec.structs.replace(self, columns=columns, declared_types=declared_types)
 
 
 class StatementCache(dict[str, CompiledStatement]):

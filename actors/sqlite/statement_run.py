@@ -66,7 +66,7 @@ class StatementRun:
             size_after if self.database_bytes_after is None else self.database_bytes_after, read,
             written, self.directly_changed_rows,
         )  # fmt: skip
-        return Rows(self.compiled_statement.columns, self.rows, meta)
+        return Rows(self.compiled_statement.columns, self.rows, meta, self.compiled_statement.declared_types)
 
 
 def flag_statements_that_changed_db(done: Iterable[StatementRun]) -> None:

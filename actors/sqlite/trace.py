@@ -32,7 +32,7 @@ from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.sqlite.row_estimates import statement_reads_rows
-from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache
+from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache, column_names_and_types
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -267,7 +267,7 @@ class QueryTracer:
         authorizer.last_refusal_error = None
         if authorizer.saw_schema_change or VECTOR_SCHEMA_OBJECT_PREFIX in sql.lower():
             self._run_vector_guard_and_compile_hooks(sql, cursor)
-        columns = tuple([name for name, _ in cursor.get_description()])
+        columns, declared_types = column_names_and_types(cursor)
         if self._is_running_bulk_job and not (columns or self._keeps_bulk_job_results or is_vacuum(sql)):
             self._current_statement = _PLACEHOLDER_STATEMENT_RUN
             return True
@@ -288,6 +288,7 @@ class QueryTracer:
             statement_reads_rows(sql, readonly),
             counts_changes,
             names,
+            declared_types,
         )
         values = (
             cast("tuple[Value, ...]", bindings)
@@ -441,8 +442,7 @@ class QueryTracer:
             return
 
         def read_columns(cursor: apsw.Cursor, _current_sql_text: str, _bindings: object) -> bool:
-            columns = tuple([name for name, _ in cursor.get_description()])
-            current.compiled_statement = msgspec.structs.replace(current.compiled_statement, columns=columns)
+            current.compiled_statement = current.compiled_statement.with_columns_of(cursor)
             return False
 
         cursor = self._connection.cursor()

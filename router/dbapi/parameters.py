@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from raylite.policies import limits
 from raylite.policies.query import Value
+from raylite.policies.sql.description import parameter_names
 from raylite.policies.sql.tokens import TokenKind, tokens_of_kinds
 from raylite.router.dbapi import errors
 from raylite.router.execution.conversion import Bindable
@@ -45,16 +45,7 @@ def to_positional_values(sql: str, parameters: object) -> tuple[Value, ...]:
 
 def null_for_each_parameter(sql: str) -> list[None]:
     """Return a NULL for each parameter of the statement."""
-    numbers: dict[str, int] = {}
-    count = 0
-    for _, text, _ in tokens_of_kinds(sql, TokenKind.PARAMETER):
-        if text == "?":
-            count += 1
-        elif text.startswith("?"):
-            count = max(count, min(int(text[1:10]), limits.PARAMETERS + 1))
-        else:
-            count = max(count, numbers.setdefault(text, count + 1))
-    return [None] * count
+    return [None] * len(parameter_names(sql))
 
 
 def _named_values_in_order(sql: str, parameters: Mapping[str, Any]) -> list[Any]:
