@@ -11,6 +11,7 @@ from raylite.policies.query import Query
 from raylite.policies.sql.hints import FastStatementCache, looks_like_read
 from raylite.router.query import calling_thread
 from raylite.router.query.blocking_write import BLOCKING_WRITE_MODES, BlockingWriteRequest
+from raylite.router.query.forwarding import ForwardedRead, ForwardedWrite
 from raylite.router.query.ports import QueryReply, RouteDirectory, Transport
 from raylite.router.query.read import ReadRequest, try_read_on_calling_thread
 from raylite.router.query.request import DatabaseRoutingState, QueryRequest
@@ -27,7 +28,10 @@ class Router:
         name: The database's name.
         region: The client's region.
         config: The system's timeouts and limits.
+        url: The database's URL if the queries go through a gateway, and otherwise "".
     """
+
+    url = ""
 
     def __init__(
         self,
@@ -54,7 +58,14 @@ class Router:
             OutcomeUnknown: A write may have taken effect. A read never raises this error.
             Error: No actor responded, and nothing was applied.
         """
-        request = self.create_request(query, permit)
+        return await self._send(self.create_request(query, permit))
+
+    async def forward_query(self, query: Query) -> QueryReply:
+        """Run one attempt of a remote client, which has chosen between a read and a write. See `forwarding`."""
+        is_read = query.expect_read or query.only_reads or query.at or query.watch
+        return await self._send((ForwardedRead if is_read else ForwardedWrite)(query, self._routing_state))
+
+    async def _send(self, request: QueryRequest) -> QueryReply:
         if (reply := await request.begin()) is not None:
             return reply
         try:

@@ -87,6 +87,7 @@ class WriteRequest(QueryRequest):
     _write_outcome_state = WriteAttemptState.NOT_APPLIED
     _in_doubt_reason = "the response to an earlier attempt at this write was lost"
     _actor_of_pending_attempt = ""
+    _knows_all_attempts = True
 
     def __init__(
         self, query: Query, destination: DatabaseRoutingState, permit: RevocableWritePermit | None = None
@@ -132,7 +133,8 @@ class WriteRequest(QueryRequest):
             if self._route is not None and self._seconds_left():
                 primary = self._route.primary
                 sending = self._send_attempt(
-                    primary, repeated=self._write_outcome_state is WriteAttemptState.IN_DOUBT
+                    primary,
+                    repeated=self._query.repeated or self._write_outcome_state is WriteAttemptState.IN_DOUBT,
                 )
                 if (answer := await self._wait_for_attempt_response(primary, sending)) is not None:
                     return answer
@@ -185,7 +187,11 @@ class WriteRequest(QueryRequest):
         else:
             self._write_outcome_state = self._write_outcome_state.next_state(WriteAttemptEvent.REJECTED)
             retry = self._is_transient_error(error)
-            if isinstance(error, KeyForgotten) and self._write_outcome_state is WriteAttemptState.NOT_APPLIED:
+            if (
+                isinstance(error, KeyForgotten)
+                and self._knows_all_attempts
+                and self._write_outcome_state is WriteAttemptState.NOT_APPLIED
+            ):
                 # No attempt has run, so the primary needs to search for the key only from this bookmark on.
                 retry = True
                 if isinstance(outcome, Failure):
