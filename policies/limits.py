@@ -340,6 +340,24 @@ HTTP_STREAMS = 1024
 """Maximum number of open event streams at one gateway. One token may use half. More get status 429."""
 HTTP_HEARTBEAT_SECONDS = 15.0
 """Time without an event after which the gateway sends a comment, so that proxies keep the stream open."""
+HRANA_BODY_BYTES = 128 << 20
+"""Maximum size of a request to a database's URL, as JSON. A `read` token has the limit of other request bodies."""
+HRANA_RESPONSE_BYTES = 64 << 20
+"""Size of a pipeline's results above which its remaining statements do not run."""
+HRANA_STEPS = 20_000
+"""Maximum number of requests in a pipeline, and of statements in a libSQL driver's batch or script."""
+HRANA_STREAMS = 4096
+"""Maximum number of libSQL connections at one gateway. One token may use half, and then loses its oldest idle one."""
+HRANA_IDLE_SECONDS = 900.0
+"""Time without a request after which a libSQL connection expires."""
+HRANA_STORED_STATEMENTS = 256
+"""Maximum number of SQL texts that a libSQL connection stores on the gateway."""
+HRANA_STORED_CHARACTERS = 250_000
+"""Maximum total length of those texts."""
+URL_CLIENT_QUERIES = 64
+"""Number of queries that a Python client sends to one database's URL at a time. Further ones wait in the client."""
+URL_KEEPALIVE_SECONDS = 4.0
+"""Time for which a Python client reuses an idle HTTP connection. A gateway closes it after 5 s."""
 D1_SQL_BYTES = 100_000
 """Maximum length of one statement sent over HTTP, as in D1."""
 D1_RESULT_BYTES = 32 << 20

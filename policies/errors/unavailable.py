@@ -218,19 +218,23 @@ class StorageFull(Unavailable):
 
 
 class Unauthorized(Unavailable):
-    """A connection between two raylite processes failed authentication, because their secret tokens differ.
+    """A gateway rejected the API token, or two raylite processes have different cluster tokens.
 
     Attributes:
         what: The process or actor with which authentication failed.
+        reason: Why a gateway denied access, or "" if the cluster tokens differ.
     """
 
     http_status = 401
     outcome = "Nothing was run."
     advice = "Check that both processes belong to the same raylite system."
 
-    def __init__(self, what: str) -> None:
-        super().__init__(what)
-        self.what = what
+    def __init__(self, what: str, reason: str = "", advice: str = "") -> None:
+        super().__init__(what, reason)
+        self.what, self.reason = what, reason
+        self._override_default_advice(advice)
 
     def _format_summary(self) -> str:
+        if self.reason:
+            return f"{self.what} denied access: {self.reason}"
         return f"authentication with {self.what} failed: the cluster tokens do not match"
