@@ -31,6 +31,7 @@ class GatewayOptions(msgspec.Struct, frozen=True):
         private_key_path: The path of the certificate's private key.
         allows_unauthenticated: Whether requests need no token.
         max_requests_per_second: The number of requests per second that one caller may make, or 0 for no limit.
+        allowed_origins: The origins whose web pages may send requests.
     """
 
     host: str
@@ -40,6 +41,13 @@ class GatewayOptions(msgspec.Struct, frozen=True):
     private_key_path: str = ""
     allows_unauthenticated: bool = False
     max_requests_per_second: float = 0.0
+    allowed_origins: tuple[str, ...] = ()
+
+    @property
+    def url(self) -> str:
+        """The URL at which the gateway listens."""
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{'https' if self.certificate_path else 'http'}://{host}:{self.port}"
 
 
 def gateway_name(node: str, port: int) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.listing import fetch_database_page
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies import limits
@@ -25,7 +24,7 @@ class GatewayDatabaseManager:
 
     def __init__(self, runtime: Runtime, region: str) -> None:
         self._client_runtime, self._client_region = runtime, region
-        self._transport = runtime.transport_for_region(region)
+        self._transport, self._actors = runtime.transport_for_region(region), runtime.actor_client
         self._routers_by_database_id: OrderedDict[str, Router] = OrderedDict()
 
     # Databases
@@ -81,17 +80,17 @@ class GatewayDatabaseManager:
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
         """Create a database. See `DatabaseManager.create`."""
         with outcome_unknown_if_unreachable(name):
-            return await ray_calls.actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).create(
+            return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).create(
                 name, location_hint, self._client_region, replication
             )
 
     async def list_page(self, pattern: str, offset: int, limit: int) -> PageOfDatabaseEntries:
         """Return one page of the list of databases. See `DatabaseManager.list_page`."""
-        return await fetch_database_page(ray_calls.call, pattern, offset=offset, limit=limit)
+        return await fetch_database_page(self._actors.call, pattern, offset=offset, limit=limit)
 
     async def lookup(self, name: str) -> DatabaseEntry:
         """Return a database's catalogue entry. See `DatabaseManager.lookup`."""
-        return await ray_calls.actor_client.registry_proxy().lookup(name)
+        return await self._actors.registry_proxy().lookup(name)
 
     async def open(self, name: str) -> AsyncDatabase:
         """Return a handle for a database. See `DatabaseManager.open`."""
@@ -101,7 +100,7 @@ class GatewayDatabaseManager:
         """Change a database's read replication. See `DatabaseManager.set_read_replication`."""
         known = await self.lookup(name)
         with outcome_unknown_if_unreachable(known.name):
-            return await ray_calls.actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).replicate(
+            return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).replicate(
                 known.name, replication, known.database_id
             )
 
@@ -109,7 +108,7 @@ class GatewayDatabaseManager:
         """Delete a database. See `DatabaseManager.delete`."""
         known = await self.lookup(name)
         with outcome_unknown_if_unreachable(known.name):
-            await ray_calls.actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).delete(
+            await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).delete(
                 known.name, known.database_id
             )
 
@@ -117,4 +116,4 @@ class GatewayDatabaseManager:
         """Recover a deleted database. See `DatabaseManager.undelete`."""
         seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
         with outcome_unknown_if_unreachable(new_name or name):
-            return await ray_calls.actor_client.registry_proxy(seconds).undelete(name, new_name)
+            return await self._actors.registry_proxy(seconds).undelete(name, new_name)

@@ -4,15 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import os
-import socket
 from collections.abc import Sequence
-from typing import Final
 
 import msgspec
-import uvicorn
-from starlette.types import ASGIApp
 
 from raylite.actors.cluster import gateways, nodes, scheduling
 from raylite.actors.cluster.gateways import GatewayOptions
@@ -25,13 +20,12 @@ from raylite.policies.status import ActorStatus
 from raylite.policies.system import Node, Settings
 from raylite.router.client import api
 from raylite.router.client.regions import check_region_is_known
-from raylite.router.gateway.hosted import hosted
-from raylite.router.http.ports import AllowAllAuthorizer
-
-_LISTEN_BACKLOG: Final = 2048
-_LISTEN_FAILURE_ADVICE: Final = (
-    "Check that the address belongs to the gateway's node, that the port is free, "
-    "and that any TLS certificate and key are valid."
+from raylite.router.gateway.server import (
+    LISTEN_FAILURE_ADVICE,
+    HttpServer,
+    check_options,
+    is_loopback,
+    open_listening_socket,
 )
 
 
@@ -48,7 +42,7 @@ class Gateway:
         )
         self._listen_attempted_event = asyncio.Event()
         self._listen_error = ""
-        self._uvicorn_server: uvicorn.Server | None = None
+        self._server = HttpServer(listen, settings)
         self._serve_task = asyncio.get_running_loop().create_task(self._listen_and_serve())
 
     async def up(self, listen: GatewayOptions) -> str:
@@ -65,25 +59,16 @@ class Gateway:
             async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS / 2):
                 await self._listen_attempted_event.wait()
         if self._listen_error:
-            raise Unreachable(self.name, self._listen_error, _LISTEN_FAILURE_ADVICE)
+            raise Unreachable(self.name, self._listen_error, LISTEN_FAILURE_ADVICE)
         if not self._listen_attempted_event.is_set():
             raise Unreachable(
                 self.name, f"the gateway did not start within {limits.ACTOR_START_TIMEOUT_SECONDS / 2:g} s"
             )
-        return self.url
-
-    @property
-    def url(self) -> str:
-        """The URL at which the gateway listens."""
-        kind = "https" if self.options.certificate_path else "http"
-        host = f"[{self.options.host}]" if ":" in self.options.host else self.options.host
-        return f"{kind}://{host}:{self.options.port}"
+        return self.options.url
 
     async def drain(self) -> None:
         """Stop accepting connections, and wait for up to `GATEWAY_DRAIN_SECONDS` for the requests in flight."""
-        if self._uvicorn_server is not None:
-            self._uvicorn_server.should_exit = True
-        else:
+        if not self._server.drain():
             self._serve_task.cancel()
         await asyncio.wait([self._serve_task], timeout=limits.GATEWAY_DRAIN_SECONDS)
 
@@ -97,7 +82,7 @@ class Gateway:
         try:
             staying = (one.id for one in await run_head_request(nodes.live_nodes) if not one.draining)
             others = {gateways.gateway_name(one, self.options.port) for one in staying}
-            if not _is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
+            if not is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
                 await gateways.start_gateway(Gateway, node, self.options, self.settings)
                 log.write_log_event(
                     log.LogEvent("state", f"replaced by {gateways.gateway_name(node, self.options.port)}")
@@ -110,65 +95,22 @@ class Gateway:
 
     async def status(self) -> ActorStatus:
         """Return the gateway's state, and the reason if it cannot listen."""
-        is_serving = self._uvicorn_server is not None and self._uvicorn_server.started
-        state = "draining" if self._is_draining else "serving" if is_serving else "starting"
-        problems = (f"{self._listen_error}. {_LISTEN_FAILURE_ADVICE}",) if self._listen_error else ()
+        state = self._server.state
+        problems = (f"{self._listen_error}. {LISTEN_FAILURE_ADVICE}",) if self._listen_error else ()
         return ActorStatus(self.name, "gateway", self.options.region, os.getpid(), state, problems=problems)
-
-    @property
-    def _is_draining(self) -> bool:
-        return self._uvicorn_server is not None and self._uvicorn_server.should_exit
 
     async def _listen_and_serve(self) -> None:
         while True:
             try:
-                with _open_listening_socket(self.options) as bound:
+                with open_listening_socket(self.options) as bound:
                     self._listen_error = ""
-                    await self._serve_on_socket(bound)
+                    await self._server.serve(bound, self._listen_attempted_event.set)
                 return
             except (OSError, Error) as error:
                 reason = error.summary if isinstance(error, Error) else error
-                self._listen_error = f"the gateway cannot listen at {self.url}: {reason}"
+                self._listen_error = f"the gateway cannot listen at {self.options.url}: {reason}"
                 self._listen_attempted_event.set()
             await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
-
-    async def _serve_on_socket(self, bound: socket.socket) -> None:
-        """Serve requests on the socket until the gateway is drained."""
-        listen = self.options
-        anyone = AllowAllAuthorizer() if listen.allows_unauthenticated else None
-        data = node_data_directory(self.settings.data_dir, self.settings.simulated_region_names)
-        spool = data / "gateways" / str(listen.port)
-        async with hosted(
-            self.settings,
-            listen.region,
-            spool,
-            rate=listen.max_requests_per_second,
-            authorizer=anyone,
-            is_stopping=lambda: self._is_draining,
-        ) as application:
-            configuration = _build_uvicorn_config(application, listen)
-            configuration.load()
-            self._uvicorn_server = uvicorn.Server(configuration)
-            self._listen_attempted_event.set()
-            await self._uvicorn_server.serve(sockets=[bound])
-
-
-def _build_uvicorn_config(application: ASGIApp, listen: GatewayOptions) -> uvicorn.Config:
-    return uvicorn.Config(
-        application,
-        lifespan="off",
-        log_config=None,
-        access_log=False,
-        ssl_certfile=listen.certificate_path or None,
-        ssl_keyfile=listen.private_key_path or None,
-        timeout_graceful_shutdown=limits.HTTP_SHUTDOWN_SECONDS,
-    )
-
-
-def _open_listening_socket(listen: GatewayOptions) -> socket.socket:
-    """Return a listening socket. Raises `OSError` if the address cannot be bound."""
-    family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
-    return socket.create_server((listen.host, listen.port), family=family, backlog=_LISTEN_BACKLOG)
 
 
 async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
@@ -181,11 +123,7 @@ async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = 
             port.
         Unreachable: A gateway cannot listen.
     """
-    if listen.allows_unauthenticated and not _is_loopback(listen.host):
-        raise NotAllowed(
-            f"serving HTTP without tokens on the non-loopback address {listen.host}",
-            "Use `--host 127.0.0.1`, or omit `--insecure`.",
-        )
+    check_options(listen)
     settings = await asyncio.to_thread(api.settings)
     if listen.region:
         await check_region_is_known(settings, listen.region)
@@ -222,10 +160,3 @@ async def _own_node_or_all_live_nodes(*, every_node: bool) -> Sequence[Node]:
 def _listen_options_for_node(node: Node, listen: GatewayOptions, settings: Settings) -> GatewayOptions:
     own = settings.simulated_region_names[0] if settings.simulated_region_names else node.region
     return msgspec.structs.replace(listen, region=listen.region or own)
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

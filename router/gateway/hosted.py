@@ -13,9 +13,8 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Mount
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp
 
-from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.actors.service.metrics import MetricSample
 from raylite.actors.service.service import ActorService
@@ -24,13 +23,16 @@ from raylite.policies.system import Settings
 from raylite.policies.tokens import Scope as TokenScope
 from raylite.policies.tokens import Token
 from raylite.router.client import api
+from raylite.router.client.process import process
 from raylite.router.client.regions import check_region_is_known
 from raylite.router.client.runtime import Runtime, client_region
 from raylite.router.gateway.databases import GatewayDatabaseManager
+from raylite.router.gateway.embedded import LazyApplication
+from raylite.router.hrana.routes import HranaRoutes
 from raylite.router.http.application import application
 from raylite.router.http.gate import AdmissionMiddleware
+from raylite.router.http.origins import checked_origins, with_cors_headers
 from raylite.router.http.ports import AllowAllAuthorizer, Authorizer, authorize
-from raylite.router.http.reading import bearer_token
 from raylite.router.http.tokens import TokenAuthorizer
 
 
@@ -43,6 +45,7 @@ async def hosted(
     rate: float = 0.0,
     authorizer: Authorizer | None = None,
     is_stopping: Callable[[], bool] = lambda: False,
+    allow_origins: Iterable[str] = (),
 ) -> AsyncGenerator[ASGIApp]:
     """Run the HTTP API on this event loop for the duration of the block, and yield its ASGI application.
 
@@ -56,8 +59,11 @@ async def hosted(
         rate: The maximum number of requests per second for each client, or 0.0 for no limit.
         authorizer: Custom access control, which replaces raylite's API tokens.
         is_stopping: Ends event streams early once it returns true.
+        allow_origins: The origins whose web pages may send requests.
     """
-    runtime = Runtime(settings)
+    is_open = isinstance(authorizer, AllowAllAuthorizer)
+    origins = checked_origins(allow_origins, local=is_open)
+    runtime = Runtime(settings, peers=process.peers, is_in_process_system=api.uses_in_process_system())
     databases = GatewayDatabaseManager(runtime, region)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(runtime.close)
@@ -68,6 +74,9 @@ async def hosted(
             )
         app = application(databases, authorizer, databases, spool, is_stopping)
         await stack.enter_async_context(app.router.lifespan_context(app))
+        hrana = HranaRoutes(databases, authorizer)
+        stack.callback(hrana.close)
+        app.add_fast_routes(hrana.routes())
         app.add_api_route("/health", _handle_health_check, include_in_schema=False)
 
         async def ready() -> Response:
@@ -77,7 +86,7 @@ async def hosted(
             )
 
         async def metrics(request: Request) -> Response:
-            if await authorize(authorizer, bearer_token(request), TokenScope.READ, "") is None:
+            if await authorize(authorizer, request, TokenScope.READ, "") is None:
                 return PlainTextResponse(
                     "/metrics requires a token with read access to all databases.\n", 401
                 )
@@ -87,56 +96,64 @@ async def hosted(
 
         app.add_api_route("/ready", ready, include_in_schema=False)
         app.add_api_route("/metrics", metrics, include_in_schema=False)
-        yield AdmissionMiddleware(app, rate, local=isinstance(authorizer, AllowAllAuthorizer))
+        yield with_cors_headers(
+            AdmissionMiddleware(app, rate, local=is_open, allowed_origins=origins), origins
+        )
 
 
 def own_application(
-    *, region: str | None = None, rate: float = 0.0, authorizer: Authorizer | None = None
+    *,
+    region: str | None = None,
+    rate: float = 0.0,
+    authorizer: Authorizer | None = None,
+    allow_origins: Iterable[str] = (),
 ) -> Starlette:
-    """Create the HTTP API as an ASGI application, to host in Ray Serve or another ASGI server.
+    """Create the HTTP API as an ASGI application, to mount in FastAPI or to host in Ray Serve or another server.
 
-    The application serves the same routes as `raylite serve`. It calls `raylite.init()` during the server's startup, so
-    the server must run the ASGI lifespan protocol.
+    The application serves the same routes as `raylite serve`. It starts with the server, or at its first request if it
+    is mounted. It then uses this process's system, which may be `raylite.local()`, or else calls `raylite.init()`.
 
     Args:
         region: The region whose nearest replicas serve session reads. Defaults to the region of this node.
         rate: The maximum number of requests per second for each client, or 0 for no limit.
         authorizer: Custom access control. By default, requests need a token from `raylite token create`.
+        allow_origins: The other origins whose web pages may send requests, such as `https://example.com`.
 
     Returns:
         A Starlette application.
     """
-    served: list[ASGIApp] = []
+    origins = checked_origins(allow_origins)
 
     @asynccontextmanager
-    async def lifespan(_: Starlette) -> AsyncGenerator[None]:
+    async def start() -> AsyncGenerator[ASGIApp]:
         settings = await asyncio.to_thread(api.settings)
         if region:
             await check_region_is_known(settings, region)
         where = region or client_region(settings)
         with TemporaryDirectory(prefix="raylite-http-") as spool:
             async with hosted(
-                settings, where, Path(spool) / "files", rate=rate, authorizer=authorizer
+                settings,
+                where,
+                Path(spool) / "files",
+                rate=rate,
+                authorizer=authorizer,
+                allow_origins=origins,
             ) as app:
-                served.append(app)
-                yield
-                served.clear()
+                yield app
 
-    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-        await served[0](scope, receive, send)
-
-    return Starlette(routes=[Mount("/", app=serve)], lifespan=lifespan)
+    lazy = LazyApplication(start)
+    return Starlette(routes=[Mount("/", app=lazy)], lifespan=lazy.lifespan)
 
 
 async def _fetch_api_tokens() -> list[Token]:
-    return await ray_calls.actor_client.registry_proxy().tokens()
+    return await process.peers.registry_proxy().tokens()
 
 
 async def _collect_metrics() -> list[MetricSample]:
     """Collect the metrics of all actors that respond."""
-    overview = await ray_calls.actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
+    overview = await process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
     requests = [
-        make_actor_proxy(ActorService, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS).metrics()
+        make_actor_proxy(ActorService, process.peers.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS).metrics()
         for one in overview.actors
     ]
     answers = await asyncio.gather(*requests, return_exceptions=True)

@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 
-from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.listing import list_databases
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies.errors import DatabaseNotFound, ParameterError
@@ -20,6 +19,7 @@ from raylite.policies.tokens import (
     format_token,
     secret_digest,
 )
+from raylite.router.client.process import process
 
 _MAX_DATABASES_TO_LOOK_UP_BY_ID = 100
 """The most databases to look up one by one. For more, reading the catalogue in pages takes fewer calls."""
@@ -48,7 +48,7 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         )
     database_id = ""
     if database:
-        entry = await ray_calls.actor_client.registry_proxy().lookup(database)
+        entry = await process.peers.registry_proxy().lookup(database)
         database_id = entry.database_id
     secret, now_us = secrets.token_hex(TOKEN_SECRET_LENGTH_BYTES), time.time_ns() // 1000
     expires_us = now_us + round(days * _MICROSECONDS_PER_DAY) if days else 0
@@ -62,13 +62,13 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         expires_us,
     )
     with outcome_unknown_if_unreachable(f"token {name!r}"):
-        await ray_calls.actor_client.registry_proxy().add_api_token(token)
+        await process.peers.registry_proxy().add_api_token(token)
     return token, format_token(token.token_id, secret)
 
 
 async def list_api_tokens() -> list[Token]:
     """Return all tokens, sorted by name."""
-    return await ray_calls.actor_client.registry_proxy().tokens()
+    return await process.peers.registry_proxy().tokens()
 
 
 async def revoke(name: str) -> None:
@@ -77,7 +77,7 @@ async def revoke(name: str) -> None:
     Each gateway rejects the token once it has refreshed its cached list of tokens.
     """
     with outcome_unknown_if_unreachable(f"token {name!r}"):
-        await ray_calls.actor_client.registry_proxy().revoke_api_token(name)
+        await process.peers.registry_proxy().revoke_api_token(name)
 
 
 async def token_database_names_by_id(tokens: Iterable[Token]) -> dict[str, str]:
@@ -87,10 +87,10 @@ async def token_database_names_by_id(tokens: Iterable[Token]) -> dict[str, str]:
     """
     ids = sorted({one.database_id for one in tokens if one.database_id})
     if len(ids) > _MAX_DATABASES_TO_LOOK_UP_BY_ID:
-        return {one.database_id: one.name for one in await list_databases(ray_calls.call)}
+        return {one.database_id: one.name for one in await list_databases(process.peers.call)}
     names: dict[str, str] = {}
     for database_id in ids:
         with suppress(DatabaseNotFound):
-            entry = await ray_calls.actor_client.registry_proxy().lookup(database_id)
+            entry = await process.peers.registry_proxy().lookup(database_id)
             names[entry.database_id] = entry.name
     return names

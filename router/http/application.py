@@ -27,6 +27,7 @@ from raylite.router.http.exports import ExportRoutes
 from raylite.router.http.graphql import GraphqlRoutes
 from raylite.router.http.guard import EndpointGuard
 from raylite.router.http.imports import ImportRoutes
+from raylite.router.http.operations import OperationRoutes
 from raylite.router.http.ports import Authorizer, DatabaseFinder, DatabaseManager
 from raylite.router.http.queries import QueryRoutes
 from raylite.router.http.query_stats import QueryStats
@@ -49,6 +50,11 @@ class D1Application(FastAPI):
     """
 
     routes_bypassing_middleware: Sequence[Route] = ()
+
+    def add_fast_routes(self, routes: Sequence[Route]) -> None:
+        """Add routes that bypass FastAPI's middleware."""
+        self.routes_bypassing_middleware = [*self.routes_bypassing_middleware, *routes]
+        self.router.routes.extend(routes)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
@@ -74,7 +80,7 @@ def application(
     management: DatabaseManager,
     spool: Path,
     is_stopping: Callable[[], bool] = lambda: False,
-) -> FastAPI:
+) -> D1Application:
     """Create the ASGI application.
 
     The end of the application's lifespan cancels exports and imports, removes their files, and ends event
@@ -95,15 +101,16 @@ def application(
 
     @asynccontextmanager
     async def lifespan(_: FastAPI) -> AsyncGenerator[None]:
-        yield
-        await rest.close()
+        try:
+            yield
+        finally:
+            await rest.close()
 
     app = D1Application(
         title="raylite", description=_OPENAPI_DESCRIPTION, docs_url=None, redoc_url=None, lifespan=lifespan
     )
     app.include_router(rest.router)
-    app.routes_bypassing_middleware = D1BindingRoutes(databases, authorizer, stats).routes()
-    app.router.routes.extend(app.routes_bypassing_middleware)
+    app.add_fast_routes(D1BindingRoutes(databases, authorizer, stats).routes())
     app.add_exception_handler(HTTPException, _unmatched_route_response)
     return app
 
@@ -135,6 +142,7 @@ class RestApi:
         streams = OpenEventStreams(lambda: self._is_closed or is_stopping())
         EventStreamRoutes(databases, authorizer, stats, streams).register(endpoints)
         TimeTravelRoutes(management).register(endpoints)
+        OperationRoutes(management, guard).register(endpoints)
         self._export_routes.register(endpoints)
         self._import_routes.register(endpoints)
         GraphqlRoutes(management, guard, stats).register(endpoints)

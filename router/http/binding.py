@@ -27,7 +27,6 @@ from raylite.router.http.ports import Authorizer, DatabaseFinder, TargetDatabase
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     RejectedRequest,
-    bearer_token,
     cancel_on_disconnect,
     read_body,
     run_in_thread_if_large,
@@ -99,7 +98,7 @@ class D1BindingRoutes:
         """Return the request's database, and whether the client may write to it."""
         name = request.path_params.get("database") or request.headers.get(DATABASE_ID_HEADER, "")
         try:
-            leave, may_write = await authorize_query(self._authorizer, bearer_token(request), name)
+            leave, may_write = await authorize_query(self._authorizer, request, name)
             if leave is None:
                 raise RejectedRequest(401, _ACCESS_DENIED_MESSAGE)
             return await self._database_finder.find_query_target(leave.database), may_write

@@ -31,7 +31,7 @@ from raylite.policies.errors import (
     Overloaded,
     Unavailable,
 )
-from raylite.router.http.error_text import InvalidQueryRequest, error_text
+from raylite.router.http.error_text import InvalidQueryRequest, error_details, error_text
 from raylite.router.http.reading import RejectedRequest
 
 ResultT = TypeVar("ResultT")
@@ -102,6 +102,8 @@ def error_response(error: Exception, headers: Mapping[str, str] | None = None) -
     status, code, text = error_status_code_and_message(error)
     message = {"code": code, "message": replace_unicode_surrogates(text)}
     content: dict[str, object] = {"success": False, "result": None, "errors": [message], "messages": []}
+    if isinstance(error, Error):
+        content["raylite"] = error_details(error)
     return _json_response(content, status, {**_HEADERS_BY_STATUS.get(status, {}), **(headers or {})})
 
 

@@ -20,6 +20,7 @@ from raylite.policies.errors import (
     StatementError,
     Unreachable,
 )
+from raylite.policies.hrana.errors import ErrorDetails, error_category
 
 NO_STATEMENT_MESSAGE: Final = "No SQL statements detected."
 WRONG_PARAMETER_COUNT_MESSAGE: Final = "Wrong number of parameter bindings for SQL query."
@@ -66,6 +67,19 @@ def error_text(error: Error) -> str:
             return WRONG_PARAMETER_COUNT_MESSAGE
         case _:
             return strip_directories_from_paths(str(error))
+
+
+def error_details(error: Error, bookmark: str = "") -> ErrorDetails:
+    """Return an error in the form from which raylite's client rebuilds it, without the server's directories."""
+
+    def clean(text: str) -> str:
+        text = text.encode(errors="replace").decode()
+        return text if isinstance(error, StatementError) else strip_directories_from_paths(text)
+
+    arguments = [clean(one) if isinstance(one, str) else one for one in error.args]
+    return ErrorDetails(
+        type(error).__name__, arguments, error_category(error), clean(error.summary), bookmark
+    )
 
 
 def strip_directories_from_paths(text: str) -> str:

@@ -41,7 +41,6 @@ from raylite.router.http.queries import BOOKMARK_HEADER
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     RejectedRequest,
-    bearer_token,
     normalize_database_name_or_id,
     run_in_thread_if_large,
 )
@@ -236,7 +235,7 @@ class EventStreamRoutes:
         If the client may only read, the session is read-only, and the server runs its SQL in a subprocess.
         """
         _, may_write = await authorize_query(
-            self._authorizer, bearer_token(request), normalize_database_name_or_id(database)
+            self._authorizer, request, normalize_database_name_or_id(database)
         )
         target = await self._database_finder.find_query_target(normalize_database_name_or_id(database))
         return open_session(target, session, dialect, may_write=may_write), may_write
@@ -244,10 +243,10 @@ class EventStreamRoutes:
     def _build_stream_response(
         self, request: Request, database: str, events: EncodedEventGenerator, *, may_write: bool
     ) -> Response:
-        token, named = bearer_token(request), normalize_database_name_or_id(request.state.database)
+        named = normalize_database_name_or_id(request.state.database)
 
         async def check_access() -> None:
-            leave, still_may_write = await authorize_query(self._authorizer, token, named)
+            leave, still_may_write = await authorize_query(self._authorizer, request, named)
             # A client that may no longer write must reconnect, so that its queries run in a subprocess.
             if leave is None or leave.database != database or (may_write and not still_may_write):
                 raise RejectedRequest(403, _TOKEN_NO_LONGER_VALID_MESSAGE)

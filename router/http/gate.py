@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
+from collections.abc import Collection
 from contextlib import ExitStack
-from ipaddress import ip_address
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 from starlette.datastructures import Headers
@@ -16,22 +15,17 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raylite.policies import limits
+from raylite.policies.hrana.errors import REJECTED_CODE
 from raylite.policies.rate import RateLimiter
 from raylite.router.http.envelope import CODE_GENERIC_FAILURE, OUTCOME_UNKNOWN_HTTP_STATUS
 from raylite.router.http.event_source import is_event_source_request, send_retryable_errors_as_events
 from raylite.router.http.event_stream import EVENT_STREAM_MEDIA_TYPE
+from raylite.router.http.origins import browser_refusal
 from raylite.router.http.reading import client_key_for_limits
 
 _OVERLOADED_MESSAGE: Final = "D1 DB is overloaded. Too many requests queued. Nothing was run. Try again."
 _RESPONSE_CHUNK_BYTES: Final = 64 << 10
-_REJECTED_SEC_FETCH_SITE_VALUES: Final = ("cross-site", "same-site")
-_CROSS_SITE_REJECTED_MESSAGE: Final = (
-    "the gateway does not accept browser requests from pages of another origin. Nothing was run."
-)
-_NON_LOOPBACK_HOST_MESSAGE: Final = (
-    "the gateway runs without tokens, so the Host header must be localhost or a loopback address, and any Origin "
-    "header must match it. Nothing was run."
-)
+_SLOT_KEY: Final = "raylite.request_slot"
 _GATEWAY_STOPPED_MESSAGE: Final = (
     "the gateway stopped while the request was in flight. A write may or may not have taken effect. "
     "Check whether it did before you retry the request."
@@ -51,7 +45,7 @@ class AdmissionMiddleware:
     A browser's request from a page of another site is rejected. On a gateway without tokens, such a page
     could otherwise run queries without its user's knowledge.
 
-    The body of a rejection has the fields of both the binding's protocol and Cloudflare's API.
+    The body of a rejection has the fields of the binding's protocol, of Cloudflare's API and of Hrana.
 
     Args:
         application: The ASGI application to protect.
@@ -59,6 +53,7 @@ class AdmissionMiddleware:
         max_requests: The number of request slots.
         local: Whether the gateway runs without tokens. A request must then name a loopback host, and must not
             come from a page of another origin.
+        allowed_origins: The origins whose pages are admitted nevertheless.
     """
 
     def __init__(
@@ -68,7 +63,9 @@ class AdmissionMiddleware:
         max_requests: int = limits.HTTP_REQUESTS,
         *,
         local: bool = False,
+        allowed_origins: Collection[str] = (),
     ) -> None:
+        self._allowed_origins = allowed_origins
         self._application, self._max_requests_in_flight, self._is_loopback_only = (
             application,
             max_requests,
@@ -134,7 +131,7 @@ class AdmissionMiddleware:
         self._adjust_in_flight_count(caller, 1)
         slot.callback(self._adjust_in_flight_count, caller, -1)
         try:
-            await self._application(scope, receive, send_counted)
+            await self._application({**scope, _SLOT_KEY: slot}, receive, send_counted)
         except TimeoutError:  # The client stopped reading. Free its slot; uvicorn closes the connection.
             return
         # The server is stopping. It would respond with 500, which clients retry.
@@ -154,11 +151,10 @@ class AdmissionMiddleware:
             del self._in_flight_count_by_client[caller]
 
     def _check_admission(self, scope: Scope, caller: str) -> Response | None:
-        headers = Headers(scope=scope)
-        if headers.get("sec-fetch-site") in _REJECTED_SEC_FETCH_SITE_VALUES:
-            return _rejection_response(403, _CROSS_SITE_REJECTED_MESSAGE)
-        if self._is_loopback_only and not _is_same_origin_loopback_request(headers):
-            return _rejection_response(403, _NON_LOOPBACK_HOST_MESSAGE)
+        if refusal := browser_refusal(
+            Headers(scope=scope), self._allowed_origins, local=self._is_loopback_only
+        ):
+            return _rejection_response(403, refusal)
         if scope["path"] == "/health":
             return None
         is_full = (
@@ -181,31 +177,18 @@ def _is_event_stream_response(start: Message) -> bool:
     )
 
 
-def _is_same_origin_loopback_request(headers: Headers) -> bool:
-    """Return whether a request names a loopback host, and does not come from a page of another origin.
-
-    Other host names are rejected even if they resolve to loopback now. They may have resolved to another
-    machine when the page was loaded (DNS rebinding).
-    """
-    host, origin = headers.get("host", ""), headers.get("origin")
-    try:
-        name = (urlsplit(f"//{host}").hostname or "").rstrip(".")
-    except ValueError:
-        return False
-    return _is_loopback(name) and origin in (None, f"http://{host}", f"https://{host}")
-
-
-def _is_loopback(name: str) -> bool:
-    try:
-        return name == "localhost" or ip_address(name).is_loopback
-    except ValueError:
-        return False
+def release_request_slot(scope: Scope) -> None:
+    """Stop counting a request as in flight, because it waits for long and has a limit of its own."""
+    if slot := scope.get(_SLOT_KEY):
+        slot.close()
 
 
 def _rejection_response(status: int, text: str, seconds: float = 0.0) -> Response:
     content = {
         "success": False,
         "error": text,
+        "message": text,
+        "code": "OUTCOME_UNKNOWN" if status == OUTCOME_UNKNOWN_HTTP_STATUS else REJECTED_CODE,
         "result": None,
         "errors": [{"code": CODE_GENERIC_FAILURE, "message": text}],
         "messages": [],

@@ -24,7 +24,7 @@ from raylite.router.http.envelope import (
     error_status_code_and_message,
     replace_unicode_surrogates,
 )
-from raylite.router.http.ports import Authorizer, authorize
+from raylite.router.http.ports import Authorizer, authorize, identify
 from raylite.router.http.reading import (
     RejectedRequest,
     bearer_token,
@@ -123,7 +123,7 @@ class EndpointGuard:
         """
         token = bearer_token(request)
         for sufficient in (scope, *alternatives):
-            leave = await authorize(self._authorizer, token, sufficient, database)
+            leave = await authorize(self._authorizer, request, sufficient, database)
             if leave is not None:
                 return leave.database
         raise (
@@ -132,7 +132,7 @@ class EndpointGuard:
 
     async def client_name_for_audit(self, request: Request) -> str:
         """Return the client's name for the audit log, or "" if its token is not known."""
-        return await self._authorizer.who(bearer_token(request))
+        return await identify(self._authorizer, request)
 
     async def _handle_and_audit(
         self, request: Request, rule: AccessRule, handler: RequestHandler

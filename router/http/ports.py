@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
-from typing import Final, Protocol
+from collections.abc import Awaitable, Callable
+from functools import lru_cache
+from typing import Final, Protocol, TypeVar
 
 import msgspec
+from starlette.requests import Request
 
 from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.http.reading import bearer_token
 from raylite.router.query.router import Router
 
 __all__ = ["AllowAllAuthorizer", "Authorizer", "DatabaseFinder", "DatabaseManager", "Scope", "TargetDatabase"]
+
+ResultT = TypeVar("ResultT")
 
 _LOGGER: Final = logging.getLogger(__name__)
 
@@ -53,6 +60,9 @@ class Authorizer(Protocol):
     """The interface for custom access control in the HTTP API.
 
     Pass an object with these two coroutine methods to `raylite.http.application`. It replaces raylite's API tokens.
+
+    A method that has a parameter named `request` also gets the Starlette `Request`, for example to read a login cookie.
+    It must not read the request's body.
     """
 
     async def check(self, token: str, scope: Scope, database: str) -> bool | Leave | None:
@@ -86,14 +96,32 @@ class Authorizer(Protocol):
         ...
 
 
-async def authorize(authorizer: Authorizer, token: str, scope: Scope, database: str) -> Leave | None:
-    """Check whether an API token has `scope` on a database.
+@lru_cache(64)
+def _takes_request(function: Callable[..., object]) -> bool:
+    return "request" in inspect.signature(function).parameters
+
+
+def _call(
+    method: Callable[..., Awaitable[ResultT]], request: Request, *arguments: object
+) -> Awaitable[ResultT]:
+    """Call a method of an authorizer with the request's token, and with the request itself if the method takes it."""
+    extra = {"request": request} if _takes_request(getattr(method, "__func__", method)) else {}
+    return method(bearer_token(request), *arguments, **extra)
+
+
+async def identify(authorizer: Authorizer, request: Request) -> str:
+    """Return the name of a request's client, or "" if the authorizer does not know the client."""
+    return await _call(authorizer.who, request)
+
+
+async def authorize(authorizer: Authorizer, request: Request, scope: Scope, database: str) -> Leave | None:
+    """Check whether a request has `scope` on a database.
 
     Return a `Leave`, which names the database that the request may use, or None if access is denied.
     Routes call this instead of `Authorizer.check`, so that a custom authorizer cannot grant access by
     accident with a truthy value other than True or a `Leave`.
     """
-    decision: object = await authorizer.check(token, scope, database)
+    decision: object = await _call(authorizer.check, request, scope, database)
     if decision is True:
         return Leave(database)
     if isinstance(decision, Leave):
@@ -107,15 +135,17 @@ async def authorize(authorizer: Authorizer, token: str, scope: Scope, database: 
     return None
 
 
-async def authorize_query(authorizer: Authorizer, token: str, database: str) -> tuple[Leave | None, bool]:
-    """Check a token's access to a database, and return `(permission, may_write)`.
+async def authorize_query(
+    authorizer: Authorizer, request: Request, database: str
+) -> tuple[Leave | None, bool]:
+    """Check a request's access to a database, and return `(permission, may_write)`.
 
     The permission is None if the token may neither read nor write.
     """
-    leave = await authorize(authorizer, token, Scope.WRITE, database)
+    leave = await authorize(authorizer, request, Scope.WRITE, database)
     if leave is not None:
         return leave, True
-    return await authorize(authorizer, token, Scope.READ, database), False
+    return await authorize(authorizer, request, Scope.READ, database), False
 
 
 class DatabaseManager(Protocol):

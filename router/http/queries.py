@@ -27,7 +27,6 @@ from raylite.router.http.models import (
 from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query
 from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
-    bearer_token,
     cancel_on_disconnect,
     normalize_database_name_or_id,
     run_in_thread_if_large,
@@ -100,7 +99,7 @@ class QueryRoutes:
         self, request: Request, database: str, body: Sql | Batch, session: str | None, results_format: str
     ) -> Response:
         _, may_write = await authorize_query(
-            self._authorizer, bearer_token(request), normalize_database_name_or_id(database)
+            self._authorizer, request, normalize_database_name_or_id(database)
         )
         target = await self._database_finder.find_query_target(normalize_database_name_or_id(database))
         sent = body.batch if isinstance(body, Batch) else [body]

@@ -54,7 +54,8 @@ def external_base_url(request: Request) -> str:
     used.
     """
     scheme = request.headers.get("x-forwarded-proto", "")
-    base = request.base_url
+    # `base_url` alone leaves out the path at which the application is mounted.
+    base = request.base_url.replace(path=request.scope.get("root_path", "").rstrip("/") + "/")
     return str(base.replace(scheme=scheme) if scheme in ("http", "https") else base)
 
 

@@ -71,7 +71,7 @@ def decode_query_request_body(body: bytes) -> tuple[list[StatementGroup], bool]:
     try:
         with pause_gc():
             sent_json: SqlWithParams | list[SqlWithParams] = _REQUEST_BODY_DECODER.decode(
-                _replace_lone_surrogate_escapes(body)
+                replace_lone_surrogate_escapes(body)
             )
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidQueryRequest(
@@ -192,7 +192,7 @@ def _replace_lone_surrogates(text: str) -> str:
     return text if text.isascii() else _SURROGATE_PATTERN.sub("\ufffd", text)
 
 
-def _replace_lone_surrogate_escapes(body: bytes) -> bytes:
+def replace_lone_surrogate_escapes(body: bytes) -> bytes:
     """Replace each escaped lone surrogate in a JSON body with U+FFFD, because msgspec rejects lone surrogates."""
     if rb"\ud" not in body and rb"\uD" not in body:
         return body

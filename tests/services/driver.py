@@ -11,7 +11,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.handshake import Identity
 from raylite.actors.stream.server import connect
-from raylite.policies.errors import NoReply, Unreachable
+from raylite.policies.errors import NoReply, NotAllowed, Unreachable
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.routing import Candidate, Nearest
@@ -57,7 +57,10 @@ class Driver:
         return await self._primary().restore(self._id, bookmark)
 
     async def fork(self, name: str, bookmark: str, mode: str) -> AsyncDatabase:
-        raise NotImplementedError("there is no registry here")
+        raise NotAllowed("a fork without a registry", "")
+
+    async def set_placement(self, mode: str) -> None:
+        raise NotAllowed("a move without a registry", "")
 
     async def verify(self) -> Verified:
         return await self._primary().verify_cold_storage_restore(self._id)

@@ -1,0 +1,1 @@
+"""Serves Hrana, libSQL's protocol, at `/db/NAME` (docs/internals/hrana.md)."""

@@ -1,0 +1,120 @@
+"""The REST endpoints for operations that D1 does not have: forks, placement, status and verification."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from msgspec.structs import replace
+from pydantic import BaseModel
+from starlette.requests import Request
+from starlette.responses import Response
+
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.tokens import Scope
+from raylite.router.client.database import AsyncDatabase
+from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
+from raylite.router.http.envelope import Answered, success_response
+from raylite.router.http.error_text import strip_directories_from_paths
+from raylite.router.http.guard import AccessRule, EndpointGuard
+from raylite.router.http.models import AccountIdParameter, DatabaseNameOrIdParameter
+from raylite.router.http.ports import DatabaseManager
+from raylite.router.http.reading import (
+    checked_new_database_name,
+    format_database_uuid,
+    normalize_database_name_or_id,
+)
+
+
+class Placement(BaseModel):
+    """Whether a database runs in its own actors, or shares a host with other databases."""
+
+    placement: Literal["auto", "dedicated", "shared"]
+
+
+class NewFork(BaseModel):
+    """The name of a fork, and the state to copy. The default is the current state."""
+
+    name: str
+    bookmark: str = ""
+    placement: Literal["auto", "dedicated", "shared"] = "auto"
+
+
+class OperationRoutes:
+    """The endpoints behind `fork`, `set_placement`, `info`, `span` and `verify` of a handle that has a URL."""
+
+    def __init__(self, management: DatabaseManager, guard: EndpointGuard) -> None:
+        self._management, self._guard = management, guard
+
+    def register(self, endpoints: EndpointRegistry) -> None:
+        """Register the endpoints."""
+        for method, path, endpoint, rule in (
+            ("GET", "status", self.get_status, AccessRule(Scope.READ)),
+            ("GET", "time_travel/span", self.get_span, AccessRule(Scope.READ)),
+            ("POST", "fork", self.fork, AccessRule(Scope.ADMIN, "fork")),
+            ("POST", "verify", self.verify, AccessRule(Scope.ADMIN, "verify")),
+            ("PUT", "placement", self.set_placement, AccessRule(Scope.ADMIN, "placement")),
+        ):
+            endpoints.add(method, f"{DATABASE_URL_PATH}/{path}", endpoint, rule, Answered[dict[str, Any]])
+
+    async def get_status(self, account: AccountIdParameter, database: DatabaseNameOrIdParameter) -> Response:
+        """Get the regions of a database and the status of its actors.
+
+        The result has the fields of Python's `DatabaseInfo`. Requires the `read` scope.
+        """
+        info = await (await self._open(database)).info()
+        actors = [replace(one, problems=_without_paths(one.problems)) for one in info.actors]
+        return success_response(replace(info, actors=tuple(actors)))
+
+    async def get_span(self, account: AccountIdParameter, database: DatabaseNameOrIdParameter) -> Response:
+        """Get the earliest and latest states that time travel can reach.
+
+        The result has the fields of Python's `TimeSpan`. Requires the `read` scope.
+        """
+        return success_response(await (await self._open(database)).span())
+
+    async def fork(
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        body: NewFork,
+    ) -> Response:
+        """Create an independent copy of a database.
+
+        The result has the fork's `name` and `uuid`. Requires the `admin` scope for all databases.
+        """
+        await self._guard.authorize_request(request, Scope.ADMIN, "")
+        name = checked_new_database_name(body.name)
+        bookmark = str(Bookmark.parse(body.bookmark)) if body.bookmark else None
+        fork = await (await self._open(database)).fork(name, bookmark, placement=body.placement)
+        return success_response({"name": name, "uuid": format_database_uuid(fork.asker.database_id)})
+
+    async def verify(self, account: AccountIdParameter, database: DatabaseNameOrIdParameter) -> Response:
+        """Compare a database with a copy that is rebuilt from cold storage.
+
+        The result has the fields of Python's `Verified`. Requires the `admin` scope.
+        """
+        verified = await (await self._open(database)).verify()
+        return success_response(replace(verified, problems=_without_paths(verified.problems)))
+
+    async def set_placement(
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        body: Placement,
+    ) -> Response:
+        """Choose where a database runs.
+
+        Placement isolates tenants from each other, so this requires the `admin` scope for all databases.
+        """
+        await self._guard.authorize_request(request, Scope.ADMIN, "")
+        await (await self._open(database)).set_placement(body.placement)
+        return success_response({"placement": body.placement})
+
+    async def _open(self, database: str) -> AsyncDatabase:
+        return await self._management.open(normalize_database_name_or_id(database))
+
+
+def _without_paths(problems: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(map(strip_directories_from_paths, problems))
