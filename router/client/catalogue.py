@@ -18,19 +18,22 @@ from raylite.router.client.lifecycle import init, system_settings_async
 from raylite.router.client.process import process
 from raylite.router.client.runtime import client_region
 from raylite.router.execution.background import background
+from raylite.router.remote.address import is_url
 
 ResultT = TypeVar("ResultT")
 DATABASES_PER_PAGE: Final = 500
 """The number of databases that a client fetches from the registry in one request, and keeps in memory at a time."""
 
 
-def list_databases(pattern: str = "*") -> list[str]:
+def list_databases(pattern: str = "*", *, token: str | None = None) -> list[str]:
     """Return the names of the databases, in sorted order. The call does not wake a hibernating database.
 
     The call blocks. On an event loop, use `await asyncio.to_thread(raylite.list_databases)`.
 
     Args:
-        pattern: A case-sensitive GLOB pattern that the names must match, such as `tenant-*`.
+        pattern: A case-sensitive GLOB pattern that the names must match, such as `tenant-*`. To ask a gateway, give
+            its URL, as in `http://HOST:8787` or `http://HOST:8787/db/tenant-*`.
+        token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
 
     Returns:
         The matching names. The list is empty if no database matches.
@@ -46,6 +49,10 @@ def list_databases(pattern: str = "*") -> list[str]:
         ```
     """
     check_is_string(pattern, "the pattern")
+    if uses_gateway(pattern, token):
+        from raylite.router.client import by_url  # noqa: PLC0415 - it imports the HTTP library
+
+        return background.run(by_url.list_databases(pattern, token))
     init()
     return (
         background.run(_matching_database_names(pattern)) if pattern else []
@@ -92,15 +99,16 @@ async def create_database(
         )
 
 
-def delete_database(name: str, *, missing_ok: bool = False) -> None:
+def delete_database(name: str, *, missing_ok: bool = False, token: str | None = None) -> None:
     """Delete a database and all of its data. Queries on its existing handles then raise `DatabaseNotFound`.
 
     With cold storage, the command `raylite undelete` can recover the database until its retention period ends. The
     call blocks. On an event loop, use `await asyncio.to_thread(raylite.delete_database, name)`.
 
     Args:
-        name: The database's name. It is never read as a pattern.
+        name: The database's name or URL. It is never read as a pattern.
         missing_ok: Whether to do nothing if the database does not exist.
+        token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
 
     Raises:
         DatabaseNotFound: The database does not exist, and `missing_ok` is false.
@@ -115,8 +123,13 @@ def delete_database(name: str, *, missing_ok: bool = False) -> None:
         ```
     """
     check_is_string(name, "the database's name")
-    init()
     try:
+        if uses_gateway(name, token):
+            from raylite.router.client import by_url  # noqa: PLC0415 - it imports the HTTP library
+
+            background.run(by_url.delete_database(name, token))
+            return
+        init()
         with outcome_unknown_if_unreachable(name):
             background.run(process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).delete(name))
     except DatabaseNotFound:
@@ -150,6 +163,15 @@ async def find_database(
             lambda registry: registry.get_or_create_database(name, hint, near, placement.value)
         )
     return await call_registry_with_retries(lambda registry: registry.lookup(name))
+
+
+def uses_gateway(name: str, token: str | None) -> bool:
+    """Return whether `name` is a URL. Raise `ParameterError` for a token without a URL, which would limit nothing."""
+    if token and not is_url(name):
+        raise ParameterError(
+            "a token applies only to a URL", "Give the database as http://HOST:8787/db/NAME."
+        )
+    return is_url(name)
 
 
 def check_is_string(value: object, what: str) -> None:

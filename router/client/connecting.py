@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.hosting import PlacementMode
 from raylite.router.client.admin import open_database_handle
-from raylite.router.client.catalogue import check_is_string, find_database
+from raylite.router.client.catalogue import check_is_string, find_database, uses_gateway
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.lifecycle import init, system_settings_async
 from raylite.router.client.process import process
@@ -13,27 +14,33 @@ from raylite.router.client.regions import check_region_is_known
 from raylite.router.client.runtime import client_region
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
+from raylite.router.remote.address import default_url, is_url
 
 
 def connect(
-    name: str,
+    name: str | None = None,
     *,
     create: bool = False,
     region: str | None = None,
     location_hint: str | None = None,
     placement: str = "auto",
+    token: str | None = None,
 ) -> Database:
-    """Connect to a database by name.
+    """Connect to a database by name or by URL.
 
-    If this process is not yet connected to raylite, `connect` calls `init` automatically.
+    For a name, `connect` calls `init` if this process is not yet connected to raylite. A
+    [URL](../guides/connecting.md) needs no Ray cluster in this process.
 
     Args:
-        name: The database's name: 1 to 64 ASCII letters, digits, `-` and `_`, starting with a letter or digit.
+        name: The database's name: 1 to 64 ASCII letters, digits, `-` and `_`, starting with a letter or digit. Or
+            its URL, such as `http://HOST:8787/db/NAME`. The default is the environment variable `RAYLITE_URL`.
         create: Whether to create the database if it does not exist.
         region: The client's region, which determines the nearest replica. The default is the region of this node.
+            A URL has the region of its gateway.
         location_hint: The preferred region for the primary of a new database. The default is the client's region.
         placement: Where a new database runs: `"dedicated"` in its own Ray actors, or `"shared"` in a host together with
             other databases. `"auto"` follows the system's `placement` setting. An existing database is not changed.
+        token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
 
     Returns:
         A handle for the database.
@@ -41,7 +48,8 @@ def connect(
     Raises:
         DatabaseNotFound: The database does not exist, and `create` is false.
         InvalidName: The name, region or location hint is invalid.
-        ParameterError: `placement` is invalid.
+        ParameterError: The URL or `placement` is invalid.
+        Unauthorized: The gateway rejected the token.
         Unavailable: raylite's registry of databases did not respond, or too few followers are available to create the
             database.
 
@@ -52,18 +60,22 @@ def connect(
         db.prepare("INSERT INTO notes (body) VALUES (?)").bind("hello").run()
         ```
     """
-    init()
-    work = connect_async(name, create=create, region=region, location_hint=location_hint, placement=placement)
+    if name is not None and not uses_gateway(name, token):
+        init()
+    work = connect_async(
+        name, create=create, region=region, location_hint=location_hint, placement=placement, token=token
+    )
     return Database(background.run(work))
 
 
 async def connect_async(
-    name: str,
+    name: str | None = None,
     *,
     create: bool = False,
     region: str | None = None,
     location_hint: str | None = None,
     placement: str = "auto",
+    token: str | None = None,
 ) -> AsyncDatabase:
     """Connect to a database from asyncio code. Use the returned handle on one event loop at a time.
 
@@ -83,8 +95,17 @@ async def connect_async(
         assert asyncio.run(count_orders()) == 2
         ```
     """
+    name = default_url() if name is None else name
     check_is_string(name, "the database's name")
     mode = PlacementMode.parse(placement)
+    if uses_gateway(name, token):
+        from raylite.router.client import by_url  # noqa: PLC0415 - it imports the HTTP library
+
+        if region:
+            raise ParameterError(
+                "`region` does not apply to a URL", "Use the URL of a gateway in that region."
+            )
+        return await by_url.connect(name, token, create=create, location_hint=location_hint, placement=mode)
     joined = await system_settings_async()
     here = region or client_region(joined)
     if region:
@@ -92,6 +113,13 @@ async def connect_async(
     runtime = await process.runtime_for_running_loop(joined)
     entry = await find_database(name, create=create, hint=location_hint or "", near=here, placement=mode)
     return open_database_handle(runtime, entry, here)
+
+
+def connect_in_cluster(database: str | Database, operation: str) -> Database:
+    """Return a handle for an operation whose Ray tasks open the database by name, and could find another one."""
+    if database.url if isinstance(database, Database) else is_url(database):
+        raise NotAllowed(f"{operation} with a database's URL", "Connect by name, or use `stream` or `load`.")
+    return database if isinstance(database, Database) else connect(database)
 
 
 async def open_database_from_entry(entry: DatabaseEntry) -> AsyncDatabase:

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from os import PathLike, fspath
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol, Self, TypeVar
 
 import msgspec
 
@@ -84,7 +84,18 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         self._asker = PrimaryAsker(router, database_id, seconds)
 
     def __repr__(self) -> str:
-        return f"<database {self.name} from {self.region}>"
+        return f"<database {self.url or self.name} from {self.region}>"
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    @property
+    def url(self) -> str:
+        """The database's URL, or `""` if it was opened by name."""
+        return self._router.url
 
     @property
     def region(self) -> str:

@@ -18,7 +18,7 @@ from raylite.router.dbapi.seen import Seen
 
 
 def connect(
-    name: str | Database,
+    name: str | Database | None = None,
     *,
     region: str | None = None,
     create: bool = False,
@@ -29,13 +29,14 @@ def connect(
     isolation_level: str | None = "",
     autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
     factory: Callable[..., Connection] = Connection,
+    token: str | None = None,
 ) -> Connection:
     """Open a DB-API connection to a database.
 
-    If this process is not yet connected to raylite, `connect` calls `raylite.init` automatically.
+    For a name, `connect` calls `raylite.init` if this process is not yet connected to raylite.
 
     Args:
-        name: The database's name, or a `raylite.Database` handle.
+        name: The database's name or URL, or a `raylite.Database` handle. The default is `RAYLITE_URL`.
         region: The client's region, as for `raylite.connect`. It is ignored if `name` is a handle.
         create: Whether to create the database if it does not exist.
         placement: Where a new database runs, as for `raylite.connect`.
@@ -47,6 +48,7 @@ def connect(
         isolation_level: The initial value of `Connection.isolation_level`.
         autocommit: The initial value of `Connection.autocommit`. True commits each statement separately.
         factory: A subclass of `Connection` to instantiate.
+        token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
 
     Raises:
         OperationalError: The database does not exist, or raylite did not respond.
@@ -65,8 +67,8 @@ def connect(
     """
     with errors.translate_to_dbapi_errors():
         database = (
-            api.connect(name, create=create, region=region, placement=placement)
-            if isinstance(name, str)
+            api.connect(name, create=create, region=region, placement=placement, token=token)
+            if name is None or isinstance(name, str)
             else name
         )
         session = database.with_session(consistency)

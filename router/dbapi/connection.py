@@ -16,10 +16,12 @@ import msgspec
 
 from raylite.actors.sqlite.pragmas import parse_busy_timeout_ms
 from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.errors import BookmarkError
 from raylite.policies.query import Answer, Mode, Rows, Statement
-from raylite.policies.session import FIRST_PRIMARY
+from raylite.policies.session import FIRST_PRIMARY, initial_session_state
 from raylite.policies.sql.splitting import split_sql_statements
 from raylite.policies.sql.tokens import first_word, is_empty_sql, statement_type_keyword
+from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.chunks import (
@@ -44,6 +46,7 @@ from raylite.router.execution.background import background
 from raylite.router.execution.cursors import RowBatch, ServerCursorReader, with_server_cursor_enabled
 from raylite.router.execution.json_encoding import NotJsonEncodable
 from raylite.router.execution.parameters import build_validated_statement
+from raylite.router.execution.session_order import SessionAsker
 from raylite.router.query.router import Router
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
@@ -822,6 +825,26 @@ class Connection:
         self._uncommitted_write_tracker.clear()
         self._pragma_settings.on_transaction_end()
         return transaction
+
+    def see_untrusted(self, bookmark: str) -> None:
+        """Internal: make later queries see a bookmark that may be forged or foreign, such as one from a cookie.
+
+        A separate session tries it first, because a bad bookmark would break every connection that shares this one's.
+        If it is bad, the next query goes to the primary, which is never too old.
+        """
+        if bookmark <= max(self.bookmark, self._shared_bookmark.bookmark):
+            return
+        own = self._session._asker
+        with errors.translate_to_dbapi_errors():
+            try:
+                asker = SessionAsker(
+                    own.router, own.database_id, self.timeout, initial_session_state(bookmark)
+                )
+                trial = Session(AsyncSession(asker), self.timeout)
+                trial.execute("SELECT 1")
+                self._session.see(trial.bookmark)
+            except BookmarkError:
+                self._session.see(FIRST_PRIMARY)
 
     def catch_up(self) -> None:
         """Internal: make the next query go to the primary, so that it sees the newest committed state.

@@ -26,8 +26,9 @@ from raylite.policies.features.vectors import is_vector_index_object
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.router.client import api
 from raylite.router.dbapi.errors import needs_new_connection
+from raylite.router.remote.address import TOKEN_VARIABLE, URL_VARIABLE, beside, database_name, is_url
 
-_SUPPORTED_OPTIONS: Final = frozenset(("region", "create", "placement", "consistency", "timeout"))
+_SUPPORTED_OPTIONS: Final = frozenset(("region", "create", "placement", "consistency", "timeout", "token"))
 """The supported keys of OPTIONS, which are arguments of `raylite.dbapi.connect`."""
 
 _FOREIGN_KEY_CHILD_TABLES_SQL: Final = """
@@ -108,24 +109,42 @@ class Introspection(DatabaseIntrospection):
         ]
 
 
+def _token(settings: Mapping[str, Any]) -> str | None:
+    """Return the token for a NAME that is a URL. Django's error pages hide both of its possible keys."""
+    token = settings["OPTIONS"].get("token") or settings.get("PASSWORD")
+    return token if token and is_url(settings["NAME"]) else None
+
+
 class TestDatabaseCreation(BaseDatabaseCreation):
     """Creates and destroys Django's test databases, in the same raylite system as the application's databases."""
 
+    @property
+    def _token(self) -> str | None:
+        return _token(self.connection.settings_dict)
+
+    def _get_test_db_name(self) -> str:
+        settings = self.connection.settings_dict
+        name: str = settings["TEST"]["NAME"] or f"test_{database_name(settings['NAME'])}"
+        return name if is_url(name) else beside(settings["NAME"], name)
+
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
-        name: str = self._get_test_db_name()  # type: ignore[attr-defined]  # its stubs lack it
+        name = self._get_test_db_name()
         if not (keepdb or autoclobber or self._confirm_test_db_deletion(name)):
             sys.exit(1)
         if not keepdb:
             self._destroy_test_db(name, verbosity)
         api.connect(
-            name, create=True, placement=self.connection.settings_dict["OPTIONS"].get("placement", "auto")
+            name,
+            create=True,
+            token=self._token,
+            placement=self.connection.settings_dict["OPTIONS"].get("placement", "auto"),
         )
         return name
 
     def _confirm_test_db_deletion(self, name: str) -> bool:
         """Ask the user before an existing test database is destroyed, as Django's other backends do."""
         try:
-            api.connect(name)
+            api.connect(name, token=self._token)
         except DatabaseNotFound:
             return True
         return (
@@ -136,11 +155,11 @@ class TestDatabaseCreation(BaseDatabaseCreation):
     def _clone_test_db(self, suffix: str, verbosity: int, keepdb: bool = False) -> None:
         clone = self.get_test_db_clone_settings(suffix)["NAME"]
         self._destroy_test_db(clone, verbosity)
-        api.connect(self.connection.settings_dict["NAME"]).fork(clone)
+        api.connect(self.connection.settings_dict["NAME"], token=self._token).fork(database_name(clone))
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         try:
-            api.delete_database(test_database_name)
+            api.delete_database(test_database_name, token=self._token)
         except DatabaseNotFound:
             return
 
@@ -151,9 +170,13 @@ class DbshellClient(DatabaseClient):
     executable_name = "raylite"
 
     @classmethod
-    def settings_to_cmd_args_env(cls, settings_dict: Any, parameters: Any) -> tuple[list[str], None]:
-        """Return the `raylite execute` command line, with no extra environment variables."""
-        return ["raylite", "execute", settings_dict["NAME"], *parameters], None
+    def settings_to_cmd_args_env(cls, settings_dict: Any, parameters: Any) -> tuple[list[str], Any]:
+        """Return the `raylite execute` command line, and its extra environment variables."""
+        token = _token(settings_dict)
+        return ["raylite", "execute", settings_dict["NAME"], *parameters], {
+            URL_VARIABLE: "",
+            **({TOKEN_VARIABLE: token} if token else {}),
+        }
 
 
 class DatabaseWrapper(sqlite.DatabaseWrapper):
@@ -184,7 +207,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
                 f"DATABASES[{self.alias!r}]['OPTIONS'] has unsupported keys: {', '.join(unknown)}. "
                 f"The supported keys are {', '.join(sorted(_SUPPORTED_OPTIONS))}, transaction_mode and init_command."
             )
-        return {"name": name, "consistency": FIRST_PRIMARY, **given}
+        return {"name": name, "consistency": FIRST_PRIMARY, **given, "token": _token(self.settings_dict)}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> dbapi.Connection:
         """Open a DB-API connection and run the configured initial commands."""

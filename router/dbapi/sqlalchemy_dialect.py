@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from sqlalchemy import exc, pool, util
-from sqlalchemy.dialects.sqlite.base import SQLiteDialect
+from sqlalchemy.dialects.sqlite.base import SQLiteDialect, SQLiteExecutionContext
 from sqlalchemy.engine import URL, Connection
 
 from raylite import dbapi
@@ -38,6 +38,28 @@ _URL_OPTION_PARSERS: Final[dict[str, Callable[[Any], object]]] = {
     "timeout": float,
 }
 """The options in the URL's query string, which are arguments of `raylite.dbapi.connect`."""
+_SCHEMES_BY_DRIVER: Final = {"http": "http", "https": "https", "aiohttp": "http", "aiohttps": "https"}
+
+
+def get_bookmark(source: Any) -> str:
+    """Return a bookmark that includes everything that a connection has read and committed.
+
+    Pass it as `execution_options(bookmark=...)` in any process, and those queries see at least that state.
+
+    Args:
+        source: A SQLAlchemy connection, session or engine, with or without asyncio. It may already be closed.
+
+    Returns:
+        The bookmark, or `""` if the engine has run no query.
+    """
+    dialect: RayliteDialect = (source.get_bind() if hasattr(source, "get_bind") else source).dialect
+    return dialect._shared_bookmark.bookmark
+
+
+class _ExecutionContext(SQLiteExecutionContext):
+    def pre_exec(self) -> None:
+        if bookmark := self.execution_options.get("bookmark"):
+            cast("dbapi.Cursor", self.cursor).connection.see_untrusted(str(bookmark))
 
 
 class RayliteDialect(SQLiteDialect):
@@ -48,6 +70,7 @@ class RayliteDialect(SQLiteDialect):
 
     driver = "raylite"
     supports_statement_cache = True
+    execution_ctx_cls = _ExecutionContext
     returns_native_bytes = True
     insertmanyvalues_max_parameters = limits.PARAMETERS
 
@@ -66,16 +89,24 @@ class RayliteDialect(SQLiteDialect):
         return pool.QueuePool
 
     def create_connect_args(self, url: URL) -> ConnectArgsType:
-        """Convert `raylite:///NAME?region=weur` or `raylite://NAME` to the arguments of `connect`."""
-        options: dict[str, Any] = {
-            "name": url.database or url.host, "seen": self._shared_bookmark, "consistency": FIRST_PRIMARY
-        }  # fmt: skip
-        unknown = sorted(set(url.query) - set(_URL_OPTION_PARSERS))
-        if unknown or url.username or url.password or url.port or (url.database and url.host):
+        """Convert `raylite:///NAME?region=weur` or `raylite+http://HOST/db/NAME` to the arguments of `connect`."""
+        scheme = _SCHEMES_BY_DRIVER.get(url.drivername.partition("+")[2])
+        has_stray_host = not scheme and (url.port or (url.database and url.host))
+        if set(url.query) - set(_URL_OPTION_PARSERS) or url.username or url.password or has_stray_host:
+            shown = URL.create(
+                url.drivername, None, None, url.host, url.port, url.database
+            )  # without any token
             raise exc.ArgumentError(
-                f"{url.render_as_string()!r} is not a valid raylite URL. Use raylite:///NAME, without a host, port, "
-                f"user or password. The supported query parameters are {', '.join(_URL_OPTION_PARSERS)}."
+                f"{str(shown)!r} with these options is not a valid raylite URL. Use raylite:///NAME or "
+                "raylite+http://HOST:PORT/db/NAME, without a user or password. Give a token in RAYLITE_TOKEN or "
+                f"connect_args. The supported query parameters are {', '.join(_URL_OPTION_PARSERS)}."
             )
+        target = str(url.set(drivername=scheme, query={})) if scheme else url.database or url.host or None
+        options: dict[str, Any] = {
+            "name": target,
+            "seen": self._shared_bookmark,
+            "consistency": FIRST_PRIMARY,
+        }
         for name, value in url.query.items():
             options[name] = _URL_OPTION_PARSERS[name](value)
         return [], options
@@ -233,6 +264,10 @@ class _AsyncConnection(dbapi.Connection):
         return _run_on_thread(
             self._single_thread_executor, super()._executemany_in_own_transaction, texts, word
         )
+
+    def see_untrusted(self, bookmark: str) -> None:
+        """Check a bookmark on the connection's thread."""
+        _run_on_thread(self._single_thread_executor, super().see_untrusted, bookmark)
 
     def next_batch(self, later: ServerCursorReader) -> RowBatch:
         """Fetch the next rows of a large result on the connection's thread."""

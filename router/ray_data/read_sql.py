@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from raylite.router.client import api
+from raylite.router.client.connecting import connect_in_cluster
 from raylite.router.client.sync import Database
 from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.parameters import to_sqlite_values
@@ -59,7 +59,7 @@ def read_sql(
     """
     from raylite.router.ray_data.dataset import dataset_from_read_plan  # noqa: PLC0415 - Ray Data takes a second, and is an extra
 
-    handle = database if isinstance(database, Database) else api.connect(database)
+    handle = connect_in_cluster(database, "`read_sql`")
     if not regions and parallelism > 1:
         info = handle.info()
         regions = info.replicas or (info.region,)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.router.client import api
+from raylite.router.client.connecting import connect_in_cluster
 from raylite.router.client.sync import Database
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.features.files.tables.options import Loaded, TableLoadOptions
@@ -77,7 +78,7 @@ def write_dataset(
             "A restarted job would skip rows that were staged but never committed. Unset `checkpoint_config`.",
         )
     reading = TableLoadOptions(types=dict(types or {}))
-    handle = database if isinstance(database, Database) else api.connect(database)
+    handle = connect_in_cluster(database, "`write_dataset`")
     config = handle.inner.asker.config
     seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
     staging = StagingTable(handle, table, reading)

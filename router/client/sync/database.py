@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Self, TypeVar
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
@@ -61,6 +61,17 @@ class Database(DatabaseOrSession):
 
     def __repr__(self) -> str:
         return repr(self._inner)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def url(self) -> str:
+        """The database's URL, or `""` if it was opened by name."""
+        return self._inner.url
 
     @property
     def region(self) -> str:
@@ -461,7 +472,8 @@ class Database(DatabaseOrSession):
     def close(self) -> None:
         """Do nothing. All handles share the process's connections, which `raylite.shutdown` closes.
 
-        The method exists for `contextlib.closing` and for code that was written for other database libraries.
+        The method exists for code that was written for other database libraries. The end of a `with` block calls it.
+        Unlike in `sqlite3`, that block is not a transaction: use `transaction`.
         """
 
     def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:

@@ -1,0 +1,142 @@
+"""Opens, creates, lists and administers databases through a gateway's URL.
+
+This module is imported on first use, because the HTTP library is slow to import.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import count
+from typing import Any, Final, TypeVar
+from urllib.parse import urlencode
+
+from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG, config_with_overrides
+from raylite.policies.errors import DatabaseExists, DatabaseNotFound, ParameterError
+from raylite.policies.errors.name_rules import is_database_id, violated_name_rule
+from raylite.policies.hosting import PlacementMode
+from raylite.policies.hrana.extension import CLIENT_SETTINGS
+from raylite.policies.names import checked_database_name
+from raylite.policies.patterns import name_matches_glob
+from raylite.policies.status import Restored, TimeSpan, Verified
+from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+from raylite.router.remote.address import DatabaseUrl
+from raylite.router.remote.gateway import GatewayClient, retry_read
+from raylite.router.remote.transport import GatewayRouter, look_up
+
+ResultT = TypeVar("ResultT")
+
+_ADMIN_SECONDS: Final = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
+
+
+async def connect(
+    url: str, token: str | None, *, create: bool, location_hint: str | None, placement: PlacementMode
+) -> AsyncDatabase:
+    """Return a handle. Only the creation of a missing database needs an `admin` token."""
+    if create and (wanted := DatabaseUrl.parse(url).name):
+        checked_database_name(wanted)
+    gateway, name = _gateway_and_name(url, token)
+    try:
+        return await _open(gateway, name)
+    except DatabaseNotFound:
+        if not create:
+            raise
+    with suppress(DatabaseExists):
+        await gateway.rest(
+            "POST", "", object, _ADMIN_SECONDS, {"name": name, "primary_location_hint": location_hint}
+        )
+        if placement is not PlacementMode.AUTO:
+            await gateway.rest(
+                "PUT", f"/{name}/placement", object, _ADMIN_SECONDS, {"placement": placement.value}
+            )
+    return await _open(gateway, name)
+
+
+async def list_databases(url: str, token: str | None) -> list[str]:
+    """Return the sorted names that match the URL's pattern, or all names if it has none."""
+    base, pattern = DatabaseUrl.parse(url)
+    gateway, names, prefix = GatewayClient(base, token), set[str](), re.split(r"[*?\[]", pattern)[0]
+    for page in count(1):
+        path = "?" + urlencode({"name": prefix, "page": page, "per_page": limits.HTTP_PAGE_MOST})
+        found = await retry_read(partial(gateway.rest, "GET", path, list[dict[str, Any]], _ADMIN_SECONDS))
+        names.update(one["name"] for one in found if name_matches_glob(one["name"], pattern or "*"))
+        if len(found) < limits.HTTP_PAGE_MOST:
+            break
+    return sorted(names)
+
+
+async def delete_database(url: str, token: str | None) -> None:
+    """Delete the URL's database."""
+    gateway, name = _gateway_and_name(url, token)
+    await gateway.rest("DELETE", f"/{name}", object, _ADMIN_SECONDS)
+
+
+def _gateway_and_name(url: str, token: str | None) -> tuple[GatewayClient, str]:
+    base, name = DatabaseUrl.parse(url)
+    if not name:
+        raise ParameterError(f"the URL {base} names no database", "End it with /db/NAME.")
+    if violated_name_rule(name) and not is_database_id(name):
+        raise DatabaseNotFound(name)
+    return GatewayClient(base, token), name
+
+
+async def _open(gateway: GatewayClient, name: str) -> AsyncDatabase:
+    found, config = await look_up(gateway, name), DEFAULT_CONFIG
+    with suppress(ParameterError):  # another release may have wider ranges, and enforces its own limits
+        config = config_with_overrides(
+            {key: found.settings[key] for key in CLIENT_SETTINGS if key in found.settings}
+        )
+    router = GatewayRouter(gateway, name, found.database_id, found.region, config)
+    return AsyncDatabase(router, found.database_id, GatewayAdmin(router))
+
+
+class GatewayAdmin:
+    """Implements `AdminOperations` with the REST API."""
+
+    def __init__(self, router: GatewayRouter) -> None:
+        self._router = router
+
+    async def fetch_database_info(self) -> DatabaseInfo:
+        """Return the database's regions and the status of its actors."""
+        return await retry_read(partial(self._call, "GET", "status", DatabaseInfo))
+
+    async def set_placement(self, mode: PlacementMode) -> None:
+        """Choose where the database runs."""
+        await self._call("PUT", "placement", object, {"placement": mode.value})
+
+    async def bookmark_at_time(self, time_us: int) -> str:
+        """Return the bookmark of the last write at or before a Unix time in microseconds."""
+        moment = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=time_us)
+        path = "time_travel/bookmark?" + urlencode({"timestamp": moment.isoformat()})
+        return str((await retry_read(partial(self._call, "GET", path, dict[str, Any])))["bookmark"])
+
+    async def restore(self, bookmark: str) -> Restored:
+        """Restore the database to a bookmark."""
+        result = await self._call("POST", f"time_travel/restore?bookmark={bookmark}", dict[str, Any])
+        return Restored(result["bookmark"], result["previous_bookmark"])
+
+    async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
+        """Create a fork, and return a handle that has the same gateway and token."""
+        body = {"name": checked_database_name(name), "bookmark": bookmark, "placement": mode.value}
+        database_id = (await self._call("POST", "fork", dict[str, Any], body))["uuid"].replace("-", "")
+        router = GatewayRouter(
+            self._router.gateway, name, database_id, self._router.region, self._router.config
+        )
+        return AsyncDatabase(router, database_id, GatewayAdmin(router))
+
+    async def verify(self) -> Verified:
+        """Compare the database with a copy that is rebuilt from cold storage."""
+        return await retry_read(partial(self._call, "POST", "verify", Verified))
+
+    async def span(self) -> TimeSpan:
+        """Return the range of history that is available for time travel."""
+        return await retry_read(partial(self._call, "GET", "time_travel/span", TimeSpan))
+
+    async def _call(self, method: str, path: str, kind: type[ResultT], body: object = None) -> ResultT:
+        router = self._router
+        await router.look_up()
+        seconds = router.config.max_query_seconds + _ADMIN_SECONDS
+        return await router.gateway.rest(method, f"/{router.name}/{path}", kind, seconds, body)

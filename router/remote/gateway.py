@@ -1,0 +1,167 @@
+"""Sends single requests to a gateway, and tells those that did not run from those whose outcome is unknown."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+from collections.abc import Awaitable, Callable
+from typing import Final, Self, TypeVar
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+import aiohttp
+import msgspec
+
+from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
+from raylite.policies.errors import Error, LimitExceeded, NoReply, ParameterError, Unauthorized, Unreachable
+from raylite.policies.hrana.errors import REJECTED_CODE, ErrorDetails
+from raylite.policies.hrana.extension import ExtensionRequest, ExtensionResponse
+from raylite.policies.hrana.messages import Close
+from raylite.policies.hrana.values import json_decoder
+from raylite.router.remote.address import TOKEN_VARIABLE
+from raylite.router.remote.connections import HttpConnections
+
+ResultT = TypeVar("ResultT")
+
+_DATABASES_PATH: Final = "/client/v4/accounts/raylite/d1/database"
+_LARGE_BODY_BYTES: Final = 1 << 19
+"""The size above which aiohttp gets a body as a file, which it sends in parts."""
+_LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+
+
+class _ErrorBody(msgspec.Struct):
+    """The fields of Hrana's errors and of the REST API's."""
+
+    raylite: ErrorDetails | None = None
+    message: str = ""
+    code: str = ""
+    errors: list[dict[str, object]] = []
+
+
+class _PipelineResult(msgspec.Struct):
+    response: ExtensionResponse | Close | None = None
+    error: _ErrorBody | None = None
+
+
+class _SuccessBody(msgspec.Struct):
+    results: list[_PipelineResult] = []
+    result: object = None
+
+
+_DECODER: Final = json_decoder(_SuccessBody)
+
+
+class GatewayClient:
+    """A gateway's URL and a token. A pickle has only the URL, and the receiver uses its own RAYLITE_TOKEN.
+
+    A request that may have run raises `NoReply`, unless the gateway says more.
+    """
+
+    def __init__(self, url: str, token: str | None = None) -> None:
+        token = os.environ.get(TOKEN_VARIABLE, "") if token is None else token
+        if not (isinstance(token, str) and token.isascii() and token.strip().isprintable()):
+            raise ParameterError("the token must be a str of printable ASCII characters")
+        self.url, parts = url, urlsplit(url)
+        self._headers = {"authorization": f"Bearer {token.strip()}"} if token.strip() else {}
+        is_direct = parts.hostname in _LOOPBACK_HOSTS or proxy_bypass(parts.netloc)
+        self._proxy = None if is_direct else getproxies().get(parts.scheme)
+
+    def __reduce__(self) -> tuple[type[Self], tuple[str]]:
+        return type(self), (self.url,)
+
+    def __deepcopy__(self, _memo: object) -> Self:
+        return self
+
+    async def pipeline(
+        self, name: str, request: ExtensionRequest, kind: type[ResultT], seconds: float
+    ) -> ResultT | ErrorDetails:
+        """Send one request in a stream of its own. Return its response, or the error with which it failed."""
+        body = await self._send("POST", f"/db/{name}/v3/pipeline", {"requests": [request, Close()]}, seconds)
+        for result in body.results[:1]:
+            if isinstance(result.response, kind):
+                return result.response
+            if result.error is not None and result.error.raylite is not None:
+                return result.error.raylite
+        raise self._malformed_response()
+
+    async def rest(
+        self, method: str, path: str, kind: type[ResultT], seconds: float, body: object = None
+    ) -> ResultT:
+        """Call a REST route below the list of databases, and return its result."""
+        result = (await self._send(method, _DATABASES_PATH + path, body, seconds)).result
+        try:
+            return msgspec.convert(result, kind)
+        except ValueError:
+            raise self._malformed_response() from None
+
+    async def _send(self, method: str, path: str, body: object, seconds: float) -> _SuccessBody:
+        data = b"" if body is None else msgspec.json.encode(body)
+        if len(data) > limits.HRANA_BODY_BYTES:
+            raise LimitExceeded("the request", len(data), limits.HRANA_BODY_BYTES, "bytes of JSON")
+        session = (await HttpConnections.of_running_loop()).session
+        failure: Error
+        try:
+            async with (
+                asyncio.timeout(seconds),
+                session.request(
+                    method,
+                    self.url + path,
+                    data=io.BytesIO(data) if len(data) > _LARGE_BODY_BYTES else data,
+                    headers=self._headers,
+                    proxy=self._proxy,
+                    allow_redirects=False,
+                ) as response,
+            ):
+                content = await response.read()
+            if response.status != 200:
+                raise self._error_from_status(response.status, content)
+            return _DECODER.decode(content)
+        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
+            failure = Unreachable(self.url, str(error), "Check the URL, and that `raylite serve` runs there.")
+        except TimeoutError:
+            failure = NoReply(self.url, f"no response within {seconds:g} s")
+        except (aiohttp.ClientError, OSError) as error:
+            failure = NoReply(self.url, f"the connection failed ({type(error).__name__})")
+        except ValueError:
+            failure = self._malformed_response()
+        raise failure  # without a context, because aiohttp's errors hold the request's headers
+
+    def _error_from_status(self, status: int, content: bytes) -> Error:
+        try:
+            body = msgspec.json.decode(content, type=_ErrorBody)
+        except ValueError:
+            body = _ErrorBody()
+        if body.raylite is not None:
+            return body.raylite.to_error()
+        text = body.message or "; ".join(str(one.get("message")) for one in body.errors)
+        reason = f"HTTP status {status}: {text.partition('. Nothing was run')[0]}".removesuffix(": ")
+        if status in (401, 403):
+            return Unauthorized(
+                self.url, reason, f"Pass a token with enough access, or set {TOKEN_VARIABLE}."
+            )
+        if status in (408, 429) or (status == 503 and body.code == REJECTED_CODE):
+            return Unreachable(self.url, reason)
+        if 300 <= status < 500 and status not in (424, 499):
+            advice = "Check the URL. It must lead to a gateway of raylite 0.3 or later, without a redirect."
+            return ParameterError(f"{self.url}: {reason}", "" if status in (400, 413) else advice)
+        return NoReply(self.url, reason)  # a proxy may have lost the gateway after it sent the request
+
+    def _malformed_response(self) -> NoReply:
+        return NoReply(self.url, "the response is not that of a raylite gateway")
+
+
+async def retry_read(attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    """Run a request that changes nothing. Retry briefly, so that a load balancer can choose another gateway."""
+    until = boottime() + limits.CONNECT_TIMEOUT_SECONDS
+    while True:
+        try:
+            return await attempt()
+        except NoReply as error:
+            failure = Unreachable(error.database, error.reason)
+        except Unreachable as error:
+            failure = error
+        if boottime() >= until:
+            raise failure
+        await asyncio.sleep(limits.RETRY_DELAY_SECONDS)

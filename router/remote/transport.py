@@ -1,0 +1,216 @@
+"""Implements `Transport` and `RouteDirectory` on a gateway, so that sessions and retries work as in the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Self, TypeVar, cast
+
+import msgspec
+
+from raylite.actors.platform.machine import boottime
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.errors import (
+    DatabaseNotFound,
+    Error,
+    Invalid,
+    NoReply,
+    NotAllowed,
+    TransactionLost,
+    Unreachable,
+)
+from raylite.policies.features.transfer import TransferReply, TransferRequest
+from raylite.policies.hrana import extension as x
+from raylite.policies.hrana.errors import ErrorDetails
+from raylite.policies.query import (
+    RESEND_AS_WRITE_RESPONSE,
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    SpeculativeQuery,
+    Statement,
+    error_to_failure,
+)
+from raylite.router.query.ports import DatabaseRoute
+from raylite.router.query.router import Router
+from raylite.router.remote.address import DatabaseUrl
+from raylite.router.remote.connections import HttpConnections
+from raylite.router.remote.gateway import GatewayClient, retry_read
+
+ResponseT = TypeVar("ResponseT")
+
+
+async def look_up(gateway: GatewayClient, name: str, *, locate: bool = False) -> x.Opened:
+    """Return the database that has this name now."""
+    return await retry_read(
+        partial(_call, gateway, name, x.Open(locate), x.Opened, limits.ACTOR_START_TIMEOUT_SECONDS)
+    )
+
+
+async def _call(
+    gateway: GatewayClient, name: str, request: x.ExtensionRequest, kind: type[ResponseT], seconds: float
+) -> ResponseT:
+    response = await gateway.pipeline(name, request, kind, seconds)
+    if isinstance(response, ErrorDetails):
+        raise response.to_error()
+    return response
+
+
+class GatewayTransport:
+    """Sends one database's requests to a gateway, which is the only actor on the database's route."""
+
+    def __init__(self, gateway: GatewayClient, name: str, database_id: str) -> None:
+        self._gateway, self._name = gateway, name
+        self._route: DatabaseRoute | None = DatabaseRoute(database_id, gateway.url, [gateway.url])
+        self._cancellations: set[asyncio.Task[None]] = set()
+
+    async def send_query(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
+        """Send one attempt at a query. See `Transport.send_query`."""
+        if type(query) not in (Query, SpeculativeQuery):
+            raise NotAllowed(
+                "`call` on a database that was opened by URL",
+                "A gateway never runs a client's code. Use `transaction()` or `batch()`, or connect by name.",
+            )
+        connections = await HttpConnections.of_running_loop()
+        if query.step or query.watch:  # the queued queries may be waiting for this transaction to end
+            return await self._send_and_track(connections, query)
+        slots = connections.query_slots(query.database)
+        if slots.locked():
+            until = boottime() + seconds
+            try:
+                await asyncio.wait_for(slots.acquire(), seconds)
+            except TimeoutError:
+                raise Unreachable(actor, "this client's earlier queries are still running") from None
+            query = msgspec.structs.replace(query, seconds=max(0.001, until - boottime()))
+        else:
+            await slots.acquire()
+        try:
+            return await self._send_and_track(connections, query)
+        finally:
+            slots.release()
+
+    async def _send_and_track(self, connections: HttpConnections, query: Query) -> Answer | Failure:
+        """Send a query, and keep the pool's list of open transactions current."""
+        if not query.transaction:
+            return await self._send(connections, query)
+        rollback = Query(
+            query.database, Mode.ROLLBACK, (Statement("ROLLBACK"),), "", limits.CONNECTION_CLOSE_TIMEOUT_SECONDS,
+            primary=True, transaction=query.transaction, step=query.step + 1,
+        )  # fmt: skip
+        connections.rollbacks[query.transaction] = partial(self._send, connections, rollback)
+        if len(connections.rollbacks) > limits.WAITING_QUERIES:  # the program has abandoned the oldest
+            del connections.rollbacks[next(iter(connections.rollbacks))]
+        answer = await self._send(connections, query)
+        is_lost = isinstance(answer, Failure) and answer.error_class_name == TransactionLost.__name__
+        if is_lost or query.mode in (Mode.COMMIT, Mode.ROLLBACK):
+            connections.rollbacks.pop(query.transaction, None)
+        return answer
+
+    async def _send(self, connections: HttpConnections, query: Query) -> Answer | Failure:
+        request = x.RunQuery.from_query(query, f"{connections.client_id}.{query.number}")
+        seconds = query.seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
+        try:
+            response = await self._gateway.pipeline(self._name, request, x.QueryResponse, seconds)
+        except DatabaseNotFound:
+            self._route = None  # the retry's lookup then ends the request
+            raise
+        except Invalid as error:
+            if query.repeated:  # only the primary knows what became of the earlier attempt
+                raise Unreachable(self._gateway.url, error.summary) from error
+            raise
+        if isinstance(response, ErrorDetails):
+            return error_to_failure(response.to_error(), response.bookmark)
+        try:
+            return RESEND_AS_WRITE_RESPONSE if response.needs_writer else response.to_answer()
+        except (Invalid, ValueError) as error:
+            raise NoReply(self._gateway.url, "the response is malformed") from error
+
+    async def send_transfer_request(
+        self, actor: str, request: TransferRequest, seconds: float
+    ) -> TransferReply | None:
+        """Send one request of a cursor, import or export. See `Transport.send_transfer_request`."""
+        message = x.Transfer.from_message(request, actor, seconds)
+        seconds += limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS
+        response = await _call(self._gateway, self._name, message, x.Transfer, seconds)
+        try:
+            return cast("TransferReply | None", response.to_message())
+        except Invalid as error:
+            raise NoReply(self._gateway.url, "the response is malformed") from error
+
+    def cancel_query(self, actors: Sequence[str], number: int) -> None:
+        """Ask the gateway to interrupt a query, without waiting."""
+        task = asyncio.create_task(self._cancel(number))
+        self._cancellations.add(task)
+        task.add_done_callback(self._cancellations.discard)
+
+    async def _cancel(self, number: int) -> None:
+        request = x.Cancel(f"{(await HttpConnections.of_running_loop()).client_id}.{number}")
+        with suppress(Error):  # the query then stops at its timeout
+            await self._gateway.pipeline(self._name, request, x.Cancel, limits.CONNECT_TIMEOUT_SECONDS)
+
+    def cached_route(self, name: str) -> DatabaseRoute | None:
+        """Return the route, or None after the gateway has failed to find the database."""
+        return self._route
+
+    async def get_route(self, name: str) -> DatabaseRoute:
+        """Return the route, and look up the database if it may have been deleted."""
+        if self._route is None:
+            found = await look_up(self._gateway, self._name)
+            self._route = DatabaseRoute(found.database_id, self._gateway.url, [self._gateway.url])
+        return self._route
+
+    async def wait_for_route_change(self, name: str, failed: DatabaseRoute | None, seconds: float) -> None:
+        """Wait before a retry."""
+        await asyncio.sleep(seconds)
+
+    def send_if_connected(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure]:
+        """Start the first attempt, which connects if necessary."""
+        return asyncio.create_task(self.send_query(actor, query, query.seconds))
+
+    def borrow_blocking_socket(self, actor: str) -> None:
+        """Return None, because the event loop sends all HTTP requests."""
+
+    def local_replica_file(self, route: DatabaseRoute) -> None:
+        """Return None, because this process has no access to replicas' files."""
+
+    def on_database_reachable_again(self, name: str) -> None:
+        """Do nothing, because the gateway keeps the routes."""
+
+    def request_on_demand_replica(self, name: str, route: DatabaseRoute) -> None:
+        """Do nothing, because the gateway starts replicas."""
+
+    async def report_unresponsive_primary(self, name: str) -> None:
+        """Do nothing, because the gateway watches the primary."""
+
+
+class GatewayRouter(Router):
+    """The router of a handle that has a URL. It works on any event loop, and after a fork."""
+
+    def __init__(
+        self, gateway: GatewayClient, name: str, database_id: str, region: str, config: Config
+    ) -> None:
+        transport = GatewayTransport(gateway, name, database_id)
+        super().__init__(name, region, transport, transport, config)
+        self.gateway, self._database_id, self.url = gateway, database_id, str(DatabaseUrl(gateway.url, name))
+
+    def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
+        return type(self), (self.gateway, self.name, self._database_id, self.region, self.config)
+
+    async def look_up(self, *, locate: bool = False) -> x.Opened:
+        """Look up the database. Raise `DatabaseNotFound` if another one has its name now."""
+        found = await look_up(self.gateway, self.name, locate=locate)
+        if found.database_id != self._database_id:
+            raise DatabaseNotFound(self.name, found.database_id)
+        return found
+
+    async def get_actors_nearest_first(self) -> list[str]:
+        """Return the actors behind the gateway, because an export must stay with one of them."""
+        return (await self.look_up(locate=True)).actors
+
+    async def get_primary_actor_name(self) -> str:
+        """Return the primary behind the gateway."""
+        return (await self.look_up(locate=True)).primary
