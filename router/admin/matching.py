@@ -16,7 +16,9 @@ from raylite.policies.errors import OutcomeUnknown, ParameterError, StorageFull,
 from raylite.router.client import api
 from raylite.router.client.catalogue import DATABASES_PER_PAGE
 from raylite.router.execution.background import background
+from raylite.router.remote.address import is_url
 
+_DatabaseT = TypeVar("_DatabaseT")
 _ResultT = TypeVar("_ResultT")
 
 RETRY_DEADLINE_SECONDS: Final = 60.0
@@ -34,9 +36,10 @@ def is_glob_pattern(text: str) -> bool:
 
 async def count_matching_databases(pattern: str) -> int:
     """Return the number of databases whose names match a GLOB pattern. Raise `ParameterError` if none does."""
-    total = (
-        (await api.fetch_database_list_page(pattern, "", 1)).total_matches if pattern else 0
-    )  # the registry reads "" as "*"
+    if is_url(pattern):
+        total = len(await asyncio.to_thread(api.list_databases, pattern))
+    else:  # the registry reads "" as "*"
+        total = (await api.fetch_database_list_page(pattern, "", 1)).total_matches if pattern else 0
     if not total:
         raise ParameterError(
             f"no database matches the pattern {pattern!r}", "See `raylite list` for existing databases."
@@ -48,6 +51,8 @@ async def iterate_databases_matching_glob(
     pattern: str, after: str = "", last: str | None = None
 ) -> AsyncGenerator[DatabaseEntry]:
     """Yield the databases that match a GLOB pattern, in name order, limited to `after` < name <= `last`."""
+    if is_url(pattern):
+        raise ParameterError("this operation needs a pattern of names, not a URL")
     while True:
         entries = (await api.fetch_database_list_page(pattern, after, DATABASES_PER_PAGE)).entries
         if not entries:
@@ -60,8 +65,8 @@ async def iterate_databases_matching_glob(
 
 
 async def map_databases_concurrently(
-    entries: AsyncGenerator[DatabaseEntry],
-    work: Callable[[DatabaseEntry], Coroutine[object, object, _ResultT]],
+    entries: AsyncGenerator[_DatabaseT],
+    work: Callable[[_DatabaseT], Coroutine[object, object, _ResultT]],
     concurrency: int,
 ) -> AsyncGenerator[_ResultT]:
     """Run `work` on the databases concurrently, and yield the results in the order of completion.

@@ -22,6 +22,7 @@ from raylite.router.cli.commands.execute import execute
 from raylite.router.cli.commands.help import Group
 from raylite.router.cli.commands.http import serve, token
 from raylite.router.cli.commands.lifecycle import demo, down, up
+from raylite.router.cli.commands.mcp import mcp
 from raylite.router.cli.commands.migrations import migrations
 from raylite.router.cli.commands.monitoring import cancel, insights, queries, status, top, ui
 from raylite.router.cli.commands.repair import drain, rebalance, recover, replace_follower, resolve
@@ -51,7 +52,7 @@ COMMANDS_BY_HELP_HEADING: Final = {
     "Time travel and backups": (time_travel, fork, backup, restore, verify),
     "Monitoring": (status, top, ui, queries, cancel, insights),
     "Repair": (recover, resolve, replace_follower, rebalance, drain),
-    "HTTP API": (serve, token),
+    "HTTP API and agents": (serve, token, mcp),
     "Development": (simulate,),
 }
 EXIT_STATUS_HELP: Final = {

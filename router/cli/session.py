@@ -20,8 +20,8 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
-from raylite.policies.config import RANGES_BY_SETTING, non_default_settings
-from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
+from raylite.policies.config import non_default_settings
+from raylite.policies.errors import DatabaseNotFound, InvalidName, QueryNotFound
 from raylite.policies.head import HeadStatus
 from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
 from raylite.policies.placement.node_report import NodeReport
@@ -35,21 +35,16 @@ from raylite.router.admin.followers import (
     recover_database_without_quorum,
     replace_follower,
 )
-from raylite.router.cli.migrations import migrations
-from raylite.router.cli.printing import output
 from raylite.router.cli.printing.progress import (
     reserve_stdout_for_results,
     show_progress_spinner,
-    transfer_progress_bar,
 )
 from raylite.router.client import api
 from raylite.router.client.admin import fetch_actor_statuses
 from raylite.router.client.database import DatabaseInfo, expected_running_actor_names
 from raylite.router.client.moments import format_time_us
 from raylite.router.client.regions import check_region_is_known
-from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
-from raylite.router.features.files.transfer.common import ProgressCallback
 
 
 class SystemStatus(msgspec.Struct, frozen=True):
@@ -192,17 +187,6 @@ class CliSession:
             return False
         return True
 
-    def connect(self, name: str, *, create: bool, region: str | None = None) -> Database:
-        """Connect to a database. Print a note if that creates the database, because the name may be misspelled."""
-        try:
-            return api.connect(name, region=region)
-        except DatabaseNotFound:
-            if not create:
-                raise
-        database = api.connect(name, create=True, region=region)
-        output.print_note(f"Created the database {name!r}.")
-        return database
-
     def restore(self, name: str, moment: str) -> Restored:
         """Restore a database to a timestamp or bookmark."""
         database = api.connect(name)
@@ -255,35 +239,6 @@ class CliSession:
             span = database.span()
             bookmark = span.newest if timestamp is None else database.at(timestamp).bookmark
         return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": format_time_us(span.oldest_us)}
-
-    def pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
-        """Return the migration files in `folder` that have not been applied to the database."""
-        return background.run(self._fetch_pending_migrations(name, folder))
-
-    def apply_migrations(self, name: str, folder: Path) -> list[str]:
-        """Apply the pending migrations in order, and return the names of those that this call applied."""
-        applied: list[str] = []
-        seconds = RANGES_BY_SETTING[
-            "max_query_seconds"
-        ].maximum  # only a backstop: a migration has its own timeout
-        try:
-            for one in self.pending_migrations(name, folder):
-                with transfer_progress_bar(f"Applying {one.name}") as progress:
-                    if background.run(self._apply_migration(name, one, progress), seconds):
-                        applied.append(one.name)
-        except (Error, KeyboardInterrupt):
-            if applied:
-                output.print_note(f"These migrations were applied and stay applied: {', '.join(applied)}")
-            raise
-        return applied
-
-    async def _fetch_pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
-        return await migrations.find_pending_migrations(await api.connect_async(name), folder)
-
-    async def _apply_migration(
-        self, name: str, migration: migrations.Migration, progress: ProgressCallback
-    ) -> bool:
-        return await migrations.apply_migration(await api.connect_async(name), migration, progress)
 
     async def _fetch_running_queries(self) -> list[QueryInFlight]:
         overview = await make_actor_proxy(

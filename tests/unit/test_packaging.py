@@ -90,12 +90,13 @@ def test_the_lock_names_no_place_of_this_machine() -> None:
 
 _BARE = """
 import importlib, pkgutil, sys
-for name in ("alembic", "django", "flask", "openpyxl", "pandas", "pyarrow", "sqlalchemy", "yoyo"):
+for name in ("alembic", "django", "flask", "mcp", "openpyxl", "pandas", "pyarrow", "sqlalchemy", "yoyo"):
     sys.modules[name] = None
 import raylite
 need_more = ("dataset", "datasink", "sqlalchemy_dialect", "django_backend", "django.base", "yoyo_backend")
 need_more += ("arrow_batches", "csv_batches", "csv_cells", "csv_separators", "csv_types", "tables.sources")
 need_more += ("arrow_sizes", "parquet_batches", "saved_index", "xlsx_batches", "xlsx_cells")
+need_more += ("mcp.server", "raylite.sqlalchemy")
 for module in pkgutil.walk_packages(raylite.__path__, "raylite."):
     if not module.name.endswith(need_more):
         importlib.import_module(module.name)

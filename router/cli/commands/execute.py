@@ -11,12 +11,17 @@ from raylite.router.cli.commands.common import (
     client_region_option,
     create_if_missing_option,
     data_dir_option,
-    database_argument,
     json_option,
-    open_cli_session,
     timeout_option,
 )
 from raylite.router.cli.commands.help import Command, argument
+from raylite.router.cli.commands.target import (
+    is_sql_in_place_of_name,
+    open_target,
+    resolve_target,
+    target_argument,
+    url_option,
+)
 from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.rendering import OUTPUT_MODES
@@ -37,6 +42,7 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
         'raylite execute shop --command "SELECT * FROM orders"',
         "raylite execute shop --file schema.sql",
         'raylite execute shop "SELECT * FROM orders" --mode csv > orders.csv',
+        'raylite execute --url http://127.0.0.1:8787/db/shop "SELECT * FROM orders"',
         "# Read from the replica in weur",
         "raylite execute shop --region weur --session first-unconstrained \\",
         '    --command "SELECT * FROM orders"',
@@ -44,7 +50,7 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
         'raylite execute shop --at 2026-01-31T12:00Z --command "SELECT * FROM orders"',
     ],
 )
-@database_argument
+@target_argument
 @argument("text", "The SQL to run, instead of --command.", required=False, metavar="[SQL]")
 @click.option("-c", "--command", "sql", metavar="SQL", help="The SQL to run.")
 @click.option(
@@ -81,10 +87,11 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
 @timeout_option
 @client_region_option
 @create_if_missing_option
+@url_option
 @data_dir_option
 @json_option
 def execute(
-    name: str,
+    name: str | None,
     text: str | None,
     sql: str | None,
     path: Path | None,
@@ -95,6 +102,7 @@ def execute(
     timeout: float | None,
     region: str | None,
     create_it: bool,
+    url: str | None,
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
@@ -110,6 +118,9 @@ def execute(
     prints one document in D1's format, within the size limit of a result. If columns share a name, each object in
     "results" keeps only the last one, so the document adds the keys "columns" and "rows" with the complete result.
     """
+    if text is None and is_sql_in_place_of_name(name, url, data_dir):
+        name, text = None, name
+    target = resolve_target(name, url, data_dir)
     if sum(one is not None for one in (text, sql, path)) != 1:
         raise click.UsageError("Give exactly one of SQL, --command and --file.")
     if constraint is not None and moment is not None:
@@ -123,8 +134,8 @@ def execute(
     from raylite.router.features.files.transfer.input_files import read_sql
 
     printer = ResultPrinter(None if as_json else mode or "table", headers=not no_header)
-    with open_cli_session(data_dir) as session:
-        execution = ExecuteCommand(session, printer, name, region, create_it, timeout)
+    with open_target(target, data_dir):
+        execution = ExecuteCommand(printer, target, region, create_it, timeout)
         if path is not None and constraint is None and moment is None:
             execution.run_file(path)
             return

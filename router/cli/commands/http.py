@@ -1,7 +1,9 @@
-"""Commands about the HTTP API: `ensure_gateways_running`, and `token create`, `list` and `revoke`."""
+"""Commands about the HTTP API: `serve`, and `token create`, `list` and `revoke`."""
 
 from __future__ import annotations
 
+import os
+import secrets
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -33,6 +35,7 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
         "raylite serve",
         "raylite serve --host 0.0.0.0 --tls-cert cert.pem --tls-key key.pem",
         "raylite serve --stop",
+        "raylite serve --local --data ./data --database shop --insecure",
     ],
 )
 @click.option(
@@ -79,6 +82,27 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     help="Accept requests without an access token. Allowed only if --host is a loopback address.",
 )
 @click.option(
+    "--allow-origin",
+    "origins",
+    multiple=True,
+    metavar="ORIGIN",
+    help="Accept browser requests from the pages of this origin, such as https://example.com. Repeat the option for "
+    "more origins. `*` accepts every request that has a token.",
+)
+@click.option(
+    "--local",
+    is_flag=True,
+    help="Run the databases in this process too, without a Ray cluster, until Ctrl-C. The only token is "
+    "$RAYLITE_TOKEN, or else a random one that the command prints.",
+)
+@click.option(
+    "--database",
+    "databases",
+    multiple=True,
+    metavar="NAME",
+    help="With --local, create this database if it does not exist. Repeat the option for more databases.",
+)
+@click.option(
     "--every-node",
     is_flag=True,
     help="Start a gateway on every storage node, or stop the gateways of all nodes, instead of only on this node.",
@@ -98,15 +122,20 @@ def serve(
     private_key: str | None,
     rate: float,
     insecure: bool,
+    origins: tuple[str, ...],
+    local: bool,
+    databases: tuple[str, ...],
     every_node: bool,
     stop: bool,
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Start or stop the D1-compatible HTTP API.
+    """Start or stop the HTTP API.
 
     The command starts a gateway (an actor that serves the API) on this node and prints its URL. The gateway keeps
     running in the background after the command exits. Requests need a token from `raylite token create`.
+
+    The gateway serves D1's protocols, and each database at the URL /db/NAME for raylite's and libSQL's clients.
     """
     from raylite.actors.cluster.gateways import GatewayOptions
     from raylite.router.execution.background import background
@@ -114,7 +143,14 @@ def serve(
 
     if bool(certificate) != bool(private_key):
         raise click.UsageError("--tls-cert and --tls-key must be used together.")
-    listen = GatewayOptions(host, port, region, certificate or "", private_key or "", insecure, rate)
+    listen = GatewayOptions(host, port, region, certificate or "", private_key or "", insecure, rate, origins)
+    if local:
+        if stop or every_node:
+            raise click.UsageError("--local cannot be used together with --stop or --every-node.")
+        _serve_locally(listen, data_dir, databases, as_json=as_json)
+        return
+    if databases:
+        raise click.UsageError("--database requires --local. Otherwise use `raylite create`.")
     with open_cli_session(data_dir):
         if stop:
             ended = background.run(gateway.stop_gateways(port, every_node=every_node))
@@ -123,6 +159,23 @@ def serve(
         output.print_list_with_heading(
             "serving", start_http_gateways(listen, every_node=every_node), as_json=as_json
         )
+
+
+def _serve_locally(
+    listen: GatewayOptions, data_dir: Path | None, databases: tuple[str, ...], *, as_json: bool
+) -> None:
+    from raylite.actors.platform.paths import data_directory
+    from raylite.router.gateway.local import serve_locally
+    from raylite.router.remote.address import TOKEN_VARIABLE
+
+    given = os.environ.get(TOKEN_VARIABLE, "").strip()
+    secret, folder = given or secrets.token_hex(16), data_directory(data_dir)
+    facts: dict[str, object] = {"serving": [listen.url], "data": str(folder)}
+    if not (given or listen.allows_unauthenticated):
+        facts["token"] = secret
+    serve_locally(
+        listen, folder, secret, databases, lambda: output.print_key_value_pairs(facts, as_json=as_json)
+    )
 
 
 def start_http_gateways(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:

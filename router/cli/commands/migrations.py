@@ -11,14 +11,20 @@ from raylite.policies import limits
 from raylite.router.cli.commands.common import (
     data_dir_option,
     json_option,
-    open_cli_session,
 )
 from raylite.router.cli.commands.help import Group, argument
+from raylite.router.cli.commands.target import (
+    open_target,
+    resolve_target,
+    url_option,
+)
 from raylite.router.cli.printing import output
 
 database_or_pattern_argument = argument(
     "name",
-    "The name of a database, or a pattern with *, ? or [...] that selects several. Quote a pattern in the shell.",
+    "The name of a database, or a pattern with *, ? or [...] that selects several. Quote a pattern in the shell. "
+    "Omit it if --url has the name.",
+    required=False,
 )
 parallel_databases_option = click.option(
     "--parallel",
@@ -67,7 +73,7 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
     Write your SQL into the new migration file, then run `raylite migrations apply`. This command does not connect to
     the database.
     """
-    from raylite.router.cli.migrations import migrations as files
+    from raylite.router.migrations import migrations as files
 
     path = files.create_migration_file(folder, message, datetime.now(UTC))
     output.print_key_value_pairs({"database": name, "created": str(path)}, as_json=as_json)
@@ -80,24 +86,17 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
 @database_or_pattern_argument
 @folder_option
 @parallel_databases_option
+@url_option
 @data_dir_option
 @json_option
 def list_pending_migrations_command(
-    name: str, folder: Path, parallel: int, data_dir: Path | None, as_json: bool
+    name: str | None, folder: Path, parallel: int, url: str | None, data_dir: Path | None, as_json: bool
 ) -> None:
     """List the migrations that have not been applied yet.
 
     With a pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.
     """
-    from raylite.router.admin.matching import is_glob_pattern
-    from raylite.router.cli.migrations import report
-
-    with open_cli_session(data_dir) as session:
-        if is_glob_pattern(name):
-            report.run_rollout_and_report(name, folder, parallel, apply=False, as_json=as_json)
-            return
-        names = [path.name for path in session.pending_migrations(name, folder)]
-    output.print_list_with_heading("pending", names, as_json=as_json)
+    _migrate(resolve_target(name, url, data_dir), folder, parallel, data_dir, apply=False, as_json=as_json)
 
 
 @migrations.command(
@@ -106,9 +105,12 @@ def list_pending_migrations_command(
 @database_or_pattern_argument
 @folder_option
 @parallel_databases_option
+@url_option
 @data_dir_option
 @json_option
-def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json: bool) -> None:
+def apply(
+    name: str | None, folder: Path, parallel: int, url: str | None, data_dir: Path | None, as_json: bool
+) -> None:
     """Apply the pending migrations in order.
 
     Each migration runs in its own transaction. If a migration fails, it is rolled back and the database gets no
@@ -122,11 +124,18 @@ def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
     The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
     is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
     """
-    from raylite.router.admin.matching import is_glob_pattern
-    from raylite.router.cli.migrations import report
+    _migrate(resolve_target(name, url, data_dir), folder, parallel, data_dir, apply=True, as_json=as_json)
 
-    with open_cli_session(data_dir) as session:
-        if is_glob_pattern(name):
-            report.run_rollout_and_report(name, folder, parallel, apply=True, as_json=as_json)
+
+def _migrate(
+    target: str, folder: Path, parallel: int, data_dir: Path | None, *, apply: bool, as_json: bool
+) -> None:
+    from raylite.router.admin.matching import is_glob_pattern
+    from raylite.router.cli.migrations import report, single
+    from raylite.router.remote.address import database_name
+
+    with open_target(target, data_dir):
+        if is_glob_pattern(database_name(target)):
+            report.run_rollout_and_report(target, folder, parallel, apply=apply, as_json=as_json)
         else:
-            output.print_list_with_heading("applied", session.apply_migrations(name, folder), as_json=as_json)
+            single.migrate_and_report(target, folder, apply=apply, as_json=as_json)

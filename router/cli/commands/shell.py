@@ -7,8 +7,15 @@ from pathlib import Path
 
 import click
 
-from raylite.router.cli.commands.common import data_dir_option, database_argument, open_cli_session
+from raylite.router.cli.commands.common import data_dir_option
 from raylite.router.cli.commands.help import Command, argument
+from raylite.router.cli.commands.target import (
+    is_sql_in_place_of_name,
+    open_target,
+    resolve_target,
+    target_argument,
+    url_option,
+)
 from raylite.router.cli.printing.rendering import OUTPUT_MODES
 
 
@@ -18,11 +25,12 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
     examples=[
         "raylite shell shop",
         "raylite shell shop .tables",
+        "raylite shell --url http://127.0.0.1:8787/db/shop",
         'raylite shell shop --mode csv "SELECT * FROM orders" > orders.csv',
         "cat report.sql | raylite shell shop",
     ],
 )
-@database_argument
+@target_argument
 @argument("commands", "SQL or dot commands to run instead of standard input.", nargs=-1)
 @click.option(
     "--mode",
@@ -33,8 +41,16 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
     help="The format of results.",
 )
 @click.option("--create", "create_it", is_flag=True, help="Create the database if it does not exist.")
+@url_option
 @data_dir_option
-def shell(name: str, commands: tuple[str, ...], mode: str, create_it: bool, data_dir: Path | None) -> None:
+def shell(
+    name: str | None,
+    commands: tuple[str, ...],
+    mode: str,
+    create_it: bool,
+    url: str | None,
+    data_dir: Path | None,
+) -> None:
     """Open an interactive SQL shell on a database.
 
     The shell resembles sqlite3. End each statement with a semicolon, and enter .help for the dot commands,
@@ -45,9 +61,13 @@ def shell(name: str, commands: tuple[str, ...], mode: str, create_it: bool, data
     If you give COMMANDS or pipe a script in, the shell stops at the first error and exits with a status other than 0.
     A transaction that is still open at the end is rolled back, which also counts as an error.
     """
+    from raylite.router.cli.connecting import connect_to_target
     from raylite.router.cli.printing.progress import console
     from raylite.router.cli.shell.main import run
 
-    with open_cli_session(data_dir) as session:
-        status = run(session.connect(name, create=create_it), console.file, commands, mode)
+    if name and is_sql_in_place_of_name(name, url, data_dir):
+        commands, name = (name, *commands), None
+    target = resolve_target(name, url, data_dir)
+    with open_target(target, data_dir):
+        status = run(connect_to_target(target, create=create_it), console.file, commands, mode)
     sys.exit(status)

@@ -71,10 +71,11 @@ def tail(
     if enable and not tables:
         raise click.UsageError("--enable needs at least one --table.")
 
+    from raylite.router.cli.connecting import connect_to_target
     from raylite.router.cli.tail import print_change_feed
 
-    with open_cli_session(data_dir) as session:
-        database = session.connect(name, create=False, region=region)
+    with open_cli_session(data_dir):
+        database = connect_to_target(name, create=False, region=region)
         if enable:
             database.enable_changes(*tables)
         print_change_feed(database, tables, after, follow=follow, as_json=as_json)

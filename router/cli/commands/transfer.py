@@ -15,12 +15,16 @@ from raylite.router.cli.commands.common import (
     client_region_option,
     create_if_missing_option,
     data_dir_option,
-    database_argument,
     json_option,
-    open_cli_session,
     timeout_option,
 )
 from raylite.router.cli.commands.help import Command
+from raylite.router.cli.commands.target import (
+    open_target,
+    resolve_target,
+    target_argument,
+    url_option,
+)
 from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE, OUTPUT_FILE_PARAM_TYPE
 from raylite.router.cli.printing import output
 from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format
@@ -39,7 +43,7 @@ _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
         "raylite export shop --output - | gzip > shop.sql.gz",
     ],
 )
-@database_argument
+@target_argument
 @click.option(
     "--output",
     "path",
@@ -85,10 +89,11 @@ _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
     "so that spreadsheets do not run it.",
 )
 @client_region_option
+@url_option
 @data_dir_option
 @json_option
 def export(
-    name: str,
+    name: str | None,
     path: Path,
     kind: str | None,
     tables: tuple[str, ...],
@@ -96,6 +101,7 @@ def export(
     no_data: bool,
     escape_formulas: bool,
     region: str | None,
+    url: str | None,
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
@@ -109,12 +115,14 @@ def export(
     file, which needs --table. A final .gz adds gzip compression. Extensions of unsupported formats, such as .zip, are
     refused. Any other file name produces SQL.
     """
+    from raylite.router.cli.connecting import connect_to_target
     from raylite.router.cli.printing.progress import transfer_progress_bar
     from raylite.router.features.files.transfer.pipes import file_descriptor_for_path
 
-    with open_cli_session(data_dir) as session:
-        database = session.connect(name, create=False, region=region)
-        with transfer_progress_bar(f"Exporting {name}") as progress:
+    target = resolve_target(name, url, data_dir)
+    with open_target(target, data_dir):
+        database = connect_to_target(target, create=False, region=region)
+        with transfer_progress_bar(f"Exporting {database.name}") as progress:
             found = database.export(
                 path,
                 kind=kind,
@@ -150,7 +158,7 @@ def _parse_column_types(
         "raylite import shop --file orders.csv --table orders --type zip=TEXT",
     ],
 )
-@database_argument
+@target_argument
 @click.option(
     "--file",
     "path",
@@ -217,10 +225,11 @@ def _parse_column_types(
 @click.option("--sheet", metavar="NAME", help="The sheet to read from an Excel workbook that has several.")
 @timeout_option
 @create_if_missing_option
+@url_option
 @data_dir_option
 @json_option
 def import_file_command(
-    name: str,
+    name: str | None,
     path: Path,
     table: str | None,
     kind: str | None,
@@ -235,6 +244,7 @@ def import_file_command(
     sheet: str | None,
     timeout: float | None,
     create_it: bool,
+    url: str | None,
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
@@ -247,6 +257,7 @@ def import_file_command(
     With --table, the command appends the file's rows to that table and matches the columns by name. Standard error
     shows what raylite assumed about the file. See docs/guides/loading.md.
     """
+    from raylite.router.cli.connecting import connect_to_target
     from raylite.router.cli.printing.progress import transfer_progress_bar
 
     table_options = (kind, encoding, delimiter, decimal, skip_lines, quotes, key, sheet)
@@ -255,10 +266,11 @@ def import_file_command(
             "--format, --type, --encoding, --delimiter, --decimal, --no-header, --skip-lines, --quotes, --key and "
             "--sheet require --table."
         )
-    with open_cli_session(data_dir) as session:
-        database = session.connect(name, create=create_it)
+    target = resolve_target(name, url, data_dir)
+    with open_target(target, data_dir):
+        database = connect_to_target(target, create=create_it)
         if table is None:
-            with transfer_progress_bar(f"Importing into {name}") as progress:
+            with transfer_progress_bar(f"Importing into {database.name}") as progress:
                 imported = database.import_file(path, progress=progress, timeout=timeout)
             output.print_key_value_pairs(msgspec.structs.asdict(imported), as_json=as_json)
             return

@@ -15,9 +15,9 @@ from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Invalid, NotAllowed
 from raylite.policies.sql.splitting import split_sql_statements as split
 from raylite.policies.sql.tokens import first_word, statement_type_keyword
+from raylite.router.cli.connecting import connect_to_target
 from raylite.router.cli.execute.result_printer import ResultPrinter
 from raylite.router.cli.printing.progress import show_progress_spinner, transfer_progress_bar
-from raylite.router.cli.session import CliSession
 from raylite.router.client import api
 from raylite.router.client.database import run_sql_file
 from raylite.router.client.sync import Database, Statement
@@ -38,11 +38,10 @@ _SQL_ERRORS_PREVENTING_AUTO_CREATE: Final = (
 
 
 class ExecuteCommand(msgspec.Struct, frozen=True):
-    """Runs the SQL of one `raylite execute` command. The process must already be connected to the system."""
+    """Runs the SQL of one `raylite execute` command. `target` is a URL, or a name in the connected system."""
 
-    session: CliSession
     printer: ResultPrinter
-    database_name: str
+    target: str
     region: str | None
     create: bool
     timeout: float | None
@@ -64,7 +63,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
             for one in statements:
                 self._run_statement(database.prepare(one))
         elif statements:
-            with show_progress_spinner(f"Running SQL on {self.database_name}"):
+            with show_progress_spinner(f"Running SQL on {self.target}"):
                 if is_transaction:
                     results = database.batch(map(database.prepare, statements), timeout=self.timeout)
                 else:
@@ -83,10 +82,9 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         if _are_all_reads(statements):
             self.run_sql(sql)
             return
-        self._connect(statements)
-        database = background.run(api.connect_async(self.database_name, region=self.region))
-        seconds = api.settings().config.max_query_seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
-        with transfer_progress_bar(f"Running SQL on {self.database_name}") as progress:
+        database = self._connect(statements).inner
+        seconds = database.asker.config.max_query_seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
+        with transfer_progress_bar(f"Running SQL on {self.target}") as progress:
             work = run_sql_file(database, path, progress=progress, timeout=self.timeout)
             asked, imported = background.run(work, seconds)
         for result in results_from_response(asked.answer, asked.round_trip_ms, asked.attempts):
@@ -108,13 +106,13 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
 
     def run_time_travel_query(self, sql: str, moment: str) -> None:
         """Run one statement on the database as it was at `moment`, which is a timestamp or bookmark."""
-        with show_progress_spinner(f"Finding an earlier state of {self.database_name}"):
-            past = api.connect(self.database_name, region=self.region).at(moment)
+        with show_progress_spinner(f"Finding an earlier state of {self.target}"):
+            past = api.connect(self.target, region=self.region).at(moment)
         self._run_statement(past.prepare(sql))
         self.printer.finish(past.bookmark)
 
     def _run_statement(self, statement: Statement) -> None:
-        with show_progress_spinner(f"Running SQL on {self.database_name}"):
+        with show_progress_spinner(f"Running SQL on {self.target}"):
             start = statement.run if self.printer.output_mode is None else statement.stream
             result = start(timeout=self.timeout)
         self.printer.add_result(result)
@@ -127,9 +125,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         """
         reason = _compile_error_in_empty_database(statements) if self.create else ""
         try:
-            return self.session.connect(
-                self.database_name, create=self.create and not reason, region=self.region
-            )
+            return connect_to_target(self.target, create=self.create and not reason, region=self.region)
         except DatabaseNotFound as error:
             if reason:
                 error.advice = (

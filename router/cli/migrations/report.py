@@ -12,12 +12,12 @@ from typing import Final
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from raylite.router.admin.matching import count_matching_databases, iterate_async_generator_blocking
-from raylite.router.cli.migrations import migrations
 from raylite.router.cli.migrations.rollout import MigrationOutcome, roll_out_migrations
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.progress import console, stderr_console
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.execution.background import background
+from raylite.router.migrations import migrations
 
 _MAX_DATABASES_IN_WARNING: Final = 5
 

@@ -6,6 +6,7 @@ table's unique index rejects a second copy. A rollout can therefore be killed, r
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,9 +18,10 @@ from raylite.router.admin.matching import (
     map_databases_concurrently,
     with_retries,
 )
-from raylite.router.cli.migrations import migrations
-from raylite.router.cli.migrations.migrations import Migration
 from raylite.router.client import api
+from raylite.router.migrations import migrations
+from raylite.router.migrations.migrations import Migration
+from raylite.router.remote.address import DatabaseUrl, is_url
 
 
 @dataclass(slots=True)
@@ -54,18 +56,31 @@ def roll_out_migrations(
     Without `apply`, only find the pending migrations.
     """
     return map_databases_concurrently(
-        iterate_databases_matching_glob(pattern),
+        _matching_databases(pattern),
         partial(_migrate_database, staged=staged, apply=apply),
         parallel,
     )
 
 
+async def _matching_databases(pattern: str) -> AsyncGenerator[DatabaseEntry | DatabaseUrl]:
+    if is_url(pattern):
+        for name in await asyncio.to_thread(api.list_databases, pattern):
+            yield DatabaseUrl(DatabaseUrl.parse(pattern).gateway, name)
+    else:
+        async for entry in iterate_databases_matching_glob(pattern):
+            yield entry
+
+
 async def _migrate_database(
-    entry: DatabaseEntry, staged: Sequence[Migration], *, apply: bool
+    entry: DatabaseEntry | DatabaseUrl, staged: Sequence[Migration], *, apply: bool
 ) -> MigrationOutcome:
     outcome = MigrationOutcome(entry.name)
     try:
-        database = await api.open_database_from_entry(entry)
+        database = await (
+            api.connect_async(str(entry))
+            if isinstance(entry, DatabaseUrl)
+            else api.open_database_from_entry(entry)
+        )
         missing, outcome.warnings = await with_retries(
             partial(migrations.select_pending_migrations, database, staged)
         )

@@ -32,6 +32,7 @@ from raylite.router.cli.shell.script import read_lines
 from raylite.router.client import api
 from raylite.router.client.sync import Database
 from raylite.router.features.files.transfer.input_files import read_sql_as_utf8
+from raylite.router.remote.address import beside, is_url
 
 CommandFunctionT = TypeVar("CommandFunctionT", bound=Callable[..., None])
 
@@ -202,7 +203,7 @@ def _list_indexes(shell: ShellState, pattern: str = "%") -> None:
 @_register_command(".databases")
 def _list_databases(shell: ShellState) -> None:
     """List the databases."""
-    _print_names_in_columns(shell, api.list_databases())
+    _print_names_in_columns(shell, api.list_databases(beside(shell.connection.database.url, "*")))
 
 
 @_register_command(".open NAME")
@@ -210,7 +211,9 @@ def _open_database(shell: ShellState, name: str) -> None:
     """Switch to another database."""
     _database_or_raise_if_in_transaction(shell, ".open")
     previous = shell.connection
-    shell.connection = ShellConnection(api.connect(name))
+    shell.connection = ShellConnection(
+        api.connect(name if is_url(name) else beside(previous.database.url, name))
+    )
     shell.connection.statement_timeout_seconds = previous.statement_timeout_seconds
 
 

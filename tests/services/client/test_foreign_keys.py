@@ -8,8 +8,8 @@ import pytest
 from raylite import dbapi
 from raylite.policies.errors import ConstraintError, NotAllowed
 from raylite.policies.sql.splitting import split_sql_statements
-from raylite.router.cli.migrations import migrations
 from raylite.router.execution.background import background
+from raylite.router.migrations import migrations
 
 SHOP = """CREATE TABLE users (id INTEGER PRIMARY KEY);
 CREATE TABLE orders (user REFERENCES users (id) ON DELETE CASCADE);

@@ -83,6 +83,8 @@ def test_the_project_announces_the_dialect() -> None:
         "raylite.aio": f"{RayliteDialect.__module__}:{AsyncRayliteDialect.__name__}",
         "sqlite.raylite": name,
     }
+    for scheme in ("http", "https"):
+        others |= {f"raylite.{scheme}": name, f"raylite.aio{scheme}": others["raylite.aio"]}
     assert project["entry-points"]["sqlalchemy.dialects"] == {"raylite": name, **others}
 
 

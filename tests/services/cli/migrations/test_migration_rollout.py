@@ -11,11 +11,12 @@ import raylite
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import OutcomeUnknown, Overloaded
 from raylite.router.admin import matching
-from raylite.router.cli.migrations import migrations, report
+from raylite.router.cli.migrations import report
 from raylite.router.cli.migrations.rollout import roll_out_migrations
 from raylite.router.client import api
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.execution.background import background
+from raylite.router.migrations import migrations
 
 TENANTS = ["tenant-a", "tenant-b", "tenant-c"]
 

@@ -12,8 +12,8 @@ from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
 
 from raylite.policies.errors import ConstraintError, NoQuorum, OutcomeUnknown, ParameterError, StatementError
-from raylite.router.cli.migrations import migrations
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.migrations import migrations
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, 678901, UTC)
 

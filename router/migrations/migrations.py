@@ -14,7 +14,7 @@ import hashlib
 import os
 import re
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -130,10 +130,16 @@ def list_migration_files(folder: Path) -> list[Migration]:
     return sorted(found, key=lambda one: _natural_sort_key(one.name))
 
 
-async def find_pending_migrations(database: AsyncDatabase, folder: Path) -> list[Migration]:
+def _print_warning(message: str) -> None:
+    click.echo(message, err=True)
+
+
+async def find_pending_migrations(
+    database: AsyncDatabase, folder: Path, warn: Callable[[str], None] = _print_warning
+) -> list[Migration]:
     """Return the migrations in `folder` that the database has not applied, in order.
 
-    Print a warning on standard error for each file that is skipped, or has changed since it was applied.
+    Call `warn` for each file that is skipped, or has changed since it was applied.
 
     Raises:
         ParameterError: The database lists an applied `migration.sql` without its folder, so it is unknown
@@ -146,7 +152,7 @@ async def find_pending_migrations(database: AsyncDatabase, folder: Path) -> list
         for name in await select_changed_migrations(database, found)
     ]
     for warning in warnings:
-        click.echo(warning, err=True)
+        warn(warning)
     return missing
 
 

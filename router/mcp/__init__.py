@@ -1,0 +1,1 @@
+"""`raylite mcp`: a Model Context Protocol server, through which AI agents use databases."""

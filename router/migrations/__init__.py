@@ -1,0 +1,1 @@
+"""Schema migrations from numbered SQL files, for Python and for the command line."""
