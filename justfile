@@ -84,7 +84,7 @@ bench *args:
 compare *args:
     uv run --locked --all-extras python -m benchmarks.compare {{args}}
 
-# compare the HTTP API with D1 in workerd, which `just compat` installs
+# compare the HTTP clients with the direct client, and with D1 in workerd, which `just compat` installs
 bench-http *args:
     PYTHONPATH=. uv run --locked --all-extras python -m benchmarks.http {{args}}
 
@@ -144,7 +144,7 @@ wan *args:
 compat-ray *args:
     uv run --locked --all-extras pytest {{slow}} tests/compat/python {{args}}
 
-# test D1's own clients, unmodified: a Worker on workerd, Drizzle, Prisma, wrangler and Cloudflare's SDK
+# test unmodified clients: a Worker on workerd, Drizzle, Prisma, wrangler, Cloudflare's SDK and libSQL's drivers
 compat *args:
     npm install --prefix tests/compat/clients --no-save --ignore-scripts --no-audit --no-fund
     uv run --locked --all-extras --group compat pytest {{slow}} tests/compat/clients {{args}}
@@ -157,7 +157,7 @@ record-d1:
 compat-openapi examples="50" *args:
     RAYLITE_OPENAPI={{examples}} uv run --locked --all-extras --group compat pytest {{slow}} tests/compat/openapi {{args}}
 
-# test `raylite ui` in Chromium, which must be on the path; `--pictures` redraws the pictures of the docs
+# test `raylite ui` and cross-origin requests in Chromium, which must be on the path; `--pictures` redraws the pictures of the docs
 compat-ui *args:
     uv run --locked --all-extras --group compat pytest {{slow}} tests/compat/ui {{args}}
 
@@ -183,9 +183,10 @@ compat-django *args:
     PYTHONPATH=. uv run --locked --all-extras --with pip --with tblib --with jinja2 --with pillow --with docutils \
         python -m tests.compat.django_suite {{args}}
 
-# run SQLAlchemy's dialect test suite
+# run SQLAlchemy's dialect test suite, inside the cluster and by URL
 compat-sqlalchemy *args:
     cd tests/compat/sqlalchemy_suite && PYTHONPATH=../../.. uv run --locked --all-extras pytest -c pytest.ini {{args}}
+    cd tests/compat/sqlalchemy_suite && PYTHONPATH=../../.. RAYLITE_TEST_BY_URL=1 uv run --locked --all-extras pytest -c pytest.ini {{args}}
 
 # test recovery from cold storage alone on a real Ray node
 recovery *args:

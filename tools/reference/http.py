@@ -15,6 +15,15 @@ A running gateway serves the full OpenAPI document, with request and response sc
 
 OTHER_ROUTES = (
     (
+        "`POST /db/{database}/v2/pipeline`, `/v3/pipeline`",
+        "Run requests of [Hrana](../internals/hrana.md), libSQL's protocol.",
+    ),
+    ("`POST /db/{database}/v3/cursor`", "Run a Hrana batch, and stream its rows."),
+    (
+        "`GET /db/{database}/v2`, `/v3`",
+        "Check that the gateway supports this version of Hrana. No token is required.",
+    ),
+    (
         "`POST /d1/{database}/query`, `/execute`",
         "Run the statements of a Worker's D1 binding, with or without rows.",
     ),

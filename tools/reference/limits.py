@@ -11,7 +11,7 @@ from tools.reference.markdown import page, table
 INTRODUCTION = """\
 The limits are constants in `policies/limits.py`. Only those described as defaults can be changed.
 Query and transaction timeouts, result sizes, SQLite's memory and the lease are [settings](settings.md).
-Requests over HTTP must also stay within [D1's own SQL limits](../guides/moving-from-d1.md)."""
+Requests to D1's routes must also stay within [D1's own SQL limits](../guides/moving-from-d1.md)."""
 
 SECTIONS = {
     "Sizes": """DATABASE_BYTES NAME_CHARACTERS SQL_BYTES PARAMETERS VALUE_BYTES ROW_BYTES SCRIPT_BYTES BATCH_STATEMENTS
@@ -31,6 +31,8 @@ SECTIONS = {
         HTTP_SENDING_SECONDS HTTP_REQUESTS HTTP_HELD_BYTES HTTP_STRANGERS HTTP_PAGE HTTP_PAGE_MOST HTTP_UPLOAD_BYTES
         HTTP_TRANSFERS HTTP_SPOOL_BYTES HTTP_POLL_SECONDS HTTP_FILE_SECONDS HTTP_STREAMS HTTP_HEARTBEAT_SECONDS
         TOKENS TOKENS_SECONDS""",
+    "Connections by URL": """HRANA_BODY_BYTES HRANA_RESPONSE_BYTES HRANA_STEPS HRANA_STREAMS HRANA_IDLE_SECONDS
+        HRANA_STORED_STATEMENTS HRANA_STORED_CHARACTERS URL_CLIENT_QUERIES""",
     "Cluster": """FOLLOWERS FOLLOWER_NODES RESTART_WAIT_SECONDS FOLLOWER_GONE_SECONDS HIBERNATE_SECONDS
         METRICS_SECONDS HEAD_RECONNECT_SECONDS DRAIN_TRANSACTION_SECONDS DRAIN_WAIT_SECONDS""",
     "Disks": """FIRST_SEGMENT_BYTES SEGMENT_BYTES

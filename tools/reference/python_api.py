@@ -16,7 +16,14 @@ from raylite.router.client.api import Running
 from tools.reference.docstrings import Docstring, Undocumented, bullets
 from tools.reference.markdown import code, page
 
-MODULES = ("raylite", "raylite.dbapi", "raylite.http", "raylite.serve")
+MODULES = (
+    "raylite",
+    "raylite.dbapi",
+    "raylite.http",
+    "raylite.migrations",
+    "raylite.serve",
+    "raylite.sqlalchemy",
+)
 FIRST = (
     "connect",
     "connect_async",

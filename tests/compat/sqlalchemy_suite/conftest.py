@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack
 from typing import Any
 
@@ -16,10 +17,15 @@ pytest.register_assert_rewrite("sqlalchemy.testing.assertions")
 from sqlalchemy.testing import config, provision  # noqa: E402 - the dialect is registered first, as SQLAlchemy says
 from sqlalchemy.testing.plugin import pytestplugin  # noqa: E402 - likewise
 from sqlalchemy.testing.plugin.pytestplugin import *  # noqa: E402, F403 - it is the plugin's hooks, as SQLAlchemy says
+from tests.services.gateway import local_gateway  # noqa: E402 - behind those
 from tests.services.python_system import python_system  # noqa: E402 - behind those
 
 _running = ExitStack()
-_database = _running.enter_context(python_system()).database()
+if os.environ.get("RAYLITE_TEST_BY_URL"):
+    _url, _tokens = _running.enter_context(local_gateway())
+    _options = {"name": f"{_url}/db/shop", "token": _tokens["admin"], "create": True}
+else:
+    _options = {"name": _running.enter_context(python_system()).database()}
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -37,8 +43,8 @@ def pytest_unconfigure(config: Any) -> None:
 
 @event.listens_for(Engine, "do_connect")
 def connect_to_it(_dialect: Any, _record: Any, _arguments: Any, options: dict[str, Any]) -> None:
-    """The system has no registry that would know the database by its name."""
-    options["name"] = _database
+    """Connect to the suite's database, whatever the engine's URL is."""
+    options.update(_options)
 
 
 @provision.generate_driver_url.for_db("raylite")

@@ -1,0 +1,1 @@
+from tests.services.dbapi.test_alembic import *  # noqa: F403

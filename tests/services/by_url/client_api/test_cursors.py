@@ -1,0 +1,1 @@
+from tests.services.client.test_cursors import *  # noqa: F403

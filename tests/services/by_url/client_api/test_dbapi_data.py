@@ -1,0 +1,1 @@
+from tests.services.dbapi.test_dbapi_data import *  # noqa: F403

@@ -1,0 +1,1 @@
+from tests.services.client.test_deprecated import *  # noqa: F403

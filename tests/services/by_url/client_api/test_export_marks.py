@@ -1,0 +1,1 @@
+from tests.services.features.files.test_export_marks import *  # noqa: F403

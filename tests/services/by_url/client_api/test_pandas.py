@@ -1,0 +1,1 @@
+from tests.services.client.test_pandas import *  # noqa: F403

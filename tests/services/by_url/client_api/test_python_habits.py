@@ -1,0 +1,1 @@
+from tests.services.client.test_python_habits import *  # noqa: F403

@@ -1,0 +1,1 @@
+from tests.services.dbapi.test_sqlalchemy import *  # noqa: F403

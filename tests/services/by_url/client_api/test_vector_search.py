@@ -1,0 +1,1 @@
+from tests.services.features.test_vector_search import *  # noqa: F403
