@@ -1,6 +1,6 @@
-"""D1's protocol over HTTP: a gateway in front of a database with five followers, in turns with workerd's own D1.
+"""Clients of a gateway, in turns with a client inside the cluster and with workerd's own D1.
 
-That keeps one copy, and syncs nothing. Clients are one Python program for both.
+workerd keeps one copy, and syncs nothing. All clients run in one Python program.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from tests.compat.d1_corpus.record import DATABASE, PORT, reference
 from tests.compat.d1_corpus.request import Request, rows, run
 
 import raylite
-from benchmarks.__main__ import ROUNDS, Turns, in_turns, show_turns
-from benchmarks.peers import TEXT, Once, free_ports
+from benchmarks.__main__ import ROUNDS, Raylite, Turns, in_turns, show_turns
+from benchmarks.peers import ACCOUNTS, TEXT, Once, free_ports
 from benchmarks.record import Recorder
 from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.router.execution.background import background
@@ -80,18 +80,21 @@ class Http:
 
 async def measure(console: Console, port: int) -> list[Turns]:
     """Runs everything and prints it."""
-    await raylite.connect_async("bench", create=True)
+    direct = await raylite.connect_async("bench", create=True)
+    await direct.exec("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER)")
+    await direct.executemany("INSERT INTO accounts VALUES (?, 0)", [(one,) for one in range(ACCOUNTS)])
     (base,) = await gateway.ensure_gateways_running(
         GatewayOptions("127.0.0.1", port, "", allows_unauthenticated=True)
     )
     url = f"{base}/d1/bench"
     both = [
-        Http("raylite", "flushed by 3 of 5 followers", url),
+        Http("raylite, D1's protocol", "flushed by 3 of 5 followers", url),
         Http("D1 in workerd", "written to one local file, not flushed", f"http://127.0.0.1:{PORT}"),
     ]
     for one in both:
         await one.begin()
-    found = await in_turns(both, SESSIONS)
+    by_url = Raylite(await raylite.connect_async(f"{base}/db/bench"), "raylite, by URL")
+    found = await in_turns([by_url, Raylite(direct, "raylite, in the cluster"), *both], SESSIONS)
     show_turns(console, found, SESSIONS)
     await gateway.stop_gateways(port)
     return found

@@ -22,6 +22,7 @@ _LATENCIES = {
     "transaction_ms": "Transfer",
     "lag_ms": "Replica lag",
 }
+_CPU_TIMES = {key.replace("_ms", "_cpu_ms"): label for key, label in _LATENCIES.items() if key != "lag_ms"}
 _RATES = {"writes": "Writes/s", "reads": "Reads/s", "transactions": "Transfers/s"}
 
 
@@ -42,11 +43,15 @@ def _systems(run: dict[str, Any], columns: dict[str, str], peer: str = "") -> st
     rows = [[name, *(_cell(key, found.get(key)) for key in columns)] for name, found in medians.items()]
     if peer:
         rows += [
-            [f"*{name} ÷ {peer}*", *(f"{found[key] / medians[peer][key]:.2f}" for key in columns)]
+            [f"*{name} ÷ {peer}*", *(_ratio(found.get(key), medians[peer].get(key)) for key in columns)]
             for name, found in medians.items()
             if name.startswith("raylite")
         ]
     return table(["System", *columns.values()], rows)
+
+
+def _ratio(ours: float | None, theirs: float | None) -> str:
+    return f"{ours / theirs:.2f}" if ours and theirs else "n/a"
 
 
 def _cell(key: str, value: float | None) -> str:
@@ -106,6 +111,7 @@ def _footprint(results: Results) -> str:
     awake, run = results["awake"], results["hibernation"]
     added = {key: run["hibernating"][key] - run["empty"][key] for key in ("memory_mb", "files_mb")}
     return _measurements(
+        ("Starting Ray and raylite with `init`", f"{awake['start_seconds']:.1f} s"),
         (
             "Ray and raylite without databases",
             f"{awake['base_processes']} processes, {awake['base_mb']:,.0f} MB",
@@ -283,10 +289,11 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "headline": _headline,
     "durability": _durability,
     "latency": lambda results: _systems(results["bench"], _LATENCIES, "PostgreSQL"),
+    "cpu": lambda results: _systems(results["bench"], _CPU_TIMES, "PostgreSQL"),
     "throughput": lambda results: _systems(results["bench"], _RATES, "PostgreSQL"),
     "http": lambda results: _systems(
         results["bench-http"],
-        {"write_ms": "Write", "read_ms": "Read", "writes": "Writes/s", "reads": "Reads/s"},
+        {"write_ms": "Write", "read_ms": "Read", "transaction_ms": "Transfer", **_RATES},
         "D1 in workerd",
     ),
     "bulk": _bulk,
