@@ -19,6 +19,7 @@ from pathlib import Path
 from rich.console import Console
 
 import raylite
+from benchmarks.fork import until_calm
 from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
 from raylite.policies.config import PLACEMENT_MODE_NAMES
@@ -146,6 +147,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="raylite-bench-") as folder:
         raylite.init(data_dir=folder, hibernate=HIBERNATE_SECONDS, placement=chosen.placement)
         try:
+            until_calm()  # the dashboard and spare workers start in the background
             recorder.save(**measure(Path(folder), chosen.databases, chosen.used, chosen.active, chosen.wakes))
         finally:
             raylite.shutdown()
