@@ -216,7 +216,7 @@ def main() -> None:
         sockets = folder / "postgres" if given.postgres else None
         try:
             (raylite.local if given.local else raylite.init)(data_dir=folder / "raylite")
-            with postgres(given.postgres, sockets) if sockets else nullcontext():
+            with postgres(given.postgres.resolve(), sockets) if sockets else nullcontext():
                 figures = asyncio.run(compare(vectors[: given.rows], queries[: given.queries], sockets))
         finally:
             raylite.shutdown()
