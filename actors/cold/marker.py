@@ -27,14 +27,17 @@ SUCCESSOR_OWNER_MARKERS_FOLDER: Final = "successors"
 _OWNER_MARKER_MAGIC: Final = b"RLCY"
 
 
-class OwnerMarker(msgspec.Struct, frozen=True, array_like=True):
+class OwnerMarker(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The object in cold storage that records which raylite system owns the store.
 
-    `registry_id` is the id of the catalogue's database, or "" if it is unknown.
+    `registry_id` is the id of the catalogue's database, or "" if it is unknown. `jurisdiction` is "" in the system's
+    own cold storage.
     """
 
     system_id: str
     registry_id: str = ""
+    is_encrypted: bool = False
+    jurisdiction: str = ""
 
 
 class _CurrentOwnerMarker(msgspec.Struct, frozen=True):
@@ -63,7 +66,10 @@ def take_over_store(store: Store, marker: OwnerMarker, predecessor: str) -> None
     """
     current = _read_current_marker_or_raise(store)
     if current.marker.system_id == predecessor:
-        store.put(current.next_marker_name, _encode_marker(marker))
+        successor = msgspec.structs.replace(
+            current.marker, system_id=marker.system_id, registry_id=marker.registry_id
+        )
+        store.put(current.next_marker_name, _encode_marker(successor))
     check_store_owner(store, marker.system_id)
 
 
@@ -79,8 +85,8 @@ def check_store_owner(store: Store, system_id: str) -> None:
     _read_marker_and_check_owner(store, system_id)
 
 
-def check_owner_and_upgrade_format(store: Store, system_id: str) -> None:
-    """Check that the system owns the store, and upgrade the store's recorded format version if it is older.
+def check_owner_and_upgrade_format(store: Store, system_id: str) -> OwnerMarker:
+    """Check that the system owns the store, upgrade an older format version, and return the store's marker.
 
     Raises `Unreachable` if the store has no owner marker, `ForeignDirectory` if another system owns it, and `Corrupt`
     or `UnsupportedVersion` if the marker cannot be read.
@@ -90,6 +96,17 @@ def check_owner_and_upgrade_format(store: Store, system_id: str) -> None:
         with suppress(NotAllowed, StorageFull):  # a store that takes no writes can still be read
             store.put(current.next_marker_name, _encode_marker(current.marker))
         check_store_owner(store, system_id)  # a recovered system may have taken that name first
+    return current.marker
+
+
+def check_jurisdiction(store: Store, owner: OwnerMarker, jurisdiction: str) -> None:
+    """Raise `ForeignDirectory` unless the store was set up for this jurisdiction, or for none if that is ""."""
+    if owner.jurisdiction != jurisdiction:
+        found, wanted = (
+            f"the jurisdiction {one!r}" if one else "the unrestricted databases"
+            for one in (owner.jurisdiction, jurisdiction)
+        )
+        raise ForeignDirectory(store.path_or_url, found, wanted)
 
 
 def find_store_owner(store: Store) -> OwnerMarker | None:

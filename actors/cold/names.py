@@ -18,6 +18,9 @@ LogPositionSortKey = tuple[int, int, bool]
 
 SNAPSHOT_CHUNK_DIGEST_BYTES: Final = 32
 DATABASES_FOLDER: Final = "databases"
+DATA_KEYS_FOLDER: Final = "keys"
+OPERATOR_KEYS_FOLDER: Final = "operator-keys"
+JURISDICTIONS_FOLDER: Final = "jurisdictions"
 RETENTION_TIMESTAMPS_FOLDER: Final = "times"
 _DATABASE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _UPLOAD_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
@@ -38,6 +41,16 @@ def archive_folder(database_id: str) -> str:
     if not is_valid_database_id(database_id):
         raise ParameterError(f"{database_id[:200]!r} is not a valid database id for cold storage")
     return f"{DATABASES_FOLDER}/{database_id}"
+
+
+def database_of_object(name: str) -> str:
+    """Return the id of the database in whose archive an object lies, or "" for any other object."""
+    return name.split("/")[1] if name.startswith(f"{DATABASES_FOLDER}/") else ""
+
+
+def data_key_folder(database_id: str) -> str:
+    """Return the folder of a database's wrapped data keys."""
+    return f"{DATA_KEYS_FOLDER}/{database_id}"
 
 
 def log_folder(database_id: str) -> str:
