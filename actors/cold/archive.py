@@ -134,7 +134,9 @@ class Archive:
         segment = encode_segment(self.database_id, after, chunks)
         self.store.put(str(segment.name), segment.data)
         try:
-            return self.segment_reader.verify(segment.name)
+            if self.store.read(str(segment.name), 0, len(segment.data) + 1) == segment.data:
+                return segment.index
+            return self.segment_reader.verify(segment.name)  # another primary may have encoded it differently
         except Corrupt:
             self.store.delete(str(segment.name))
             self.store.put(str(segment.name), segment.data)
@@ -219,6 +221,19 @@ class Archive:
             "is not in this database's history in cold storage",
             "`raylite time-travel info` shows the range that can be restored.",
         )
+
+    def page_count_after(self, plan: RestorePlan) -> int:
+        """Return the size in pages of the database that `plan` restores, from the newest log entry that wrote pages."""
+        for segment_range in reversed(plan.segment_chain.ranges):
+            index = self.segment_reader.read_index(segment_range.segment)
+            first, end = (
+                index.count_chunks_up_to(segment_range.after_position),
+                index.count_chunks_up_to(segment_range.last_position),
+            )
+            for indexed in reversed(index.log_chunks[first:end]):
+                if indexed.is_last_in_entry and indexed.database_page_count:
+                    return indexed.database_page_count
+        return plan.manifest.snapshot_state.page_count
 
     def find_last_complete_entry(
         self, ranges: Sequence[LogRangeInSegment], until_us: int | None = None

@@ -30,8 +30,8 @@ from raylite.actors.core.chunk import (
 )
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.log_index import record_epoch_start
-from raylite.actors.platform import machine
-from raylite.actors.storage.files import FileSystem, translate_disk_full
+from raylite.actors.platform import machine, operations
+from raylite.actors.storage.files import FileSystem, require_free_space, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark
@@ -81,9 +81,12 @@ def restore_by_plan(archive: Archive, plan: RestorePlan, files: FileSystem, path
         descriptor = files.open(path, create=True)
         try:
             files.truncate(descriptor, 0)
-            # Allocate first, so that nothing is downloaded if the disk is too full.
+            require_free_space(path.parent, archive.page_count_after(plan) * PAGE_SIZE)
             files.allocate(descriptor, plan.manifest.snapshot_state.page_count * PAGE_SIZE)
-            state = _FileRestorer(archive, plan, files, descriptor).run()
+            inherited = sum(len(one.segment_names) for one in plan.manifest.ancestor_log_ranges)
+            objects = len(plan.manifest.chunks) + inherited + len(plan.segment_chain.ranges)
+            with operations.track(archive.database_id, "downloading", objects, "objects") as advance:
+                state = _FileRestorer(archive, plan, files, descriptor, advance).run()
             files.fdatasync(descriptor)
         except Exception:  # re-raised below
             # free the space, and leave nothing that looks like a corrupt database
@@ -101,7 +104,15 @@ class _FileRestorer:
     a position in the ancestor's log.
     """
 
-    def __init__(self, archive: Archive, plan: RestorePlan, files: FileSystem, descriptor: int) -> None:
+    def __init__(
+        self,
+        archive: Archive,
+        plan: RestorePlan,
+        files: FileSystem,
+        descriptor: int,
+        advance: Callable[[int], None],
+    ) -> None:
+        self._advance = advance
         self._archive, self._plan, self._file_system, self._fd = archive, plan, files, descriptor
         state = plan.manifest.snapshot_state
         self._applied_position = state.bookmark
@@ -145,10 +156,11 @@ class _FileRestorer:
         ):
             self._file_system.pwrite(self._fd, pages, self._page_count * PAGE_SIZE)
             self._page_count += len(pages) // PAGE_SIZE
+            self._advance(1)
 
     def _apply_fork_ancestor_log_range(self, tail: AncestorLogRange) -> None:
         self._applied_position = tail.after_position
-        for where, chunks in self._read_log(_fork_ancestor_segment_ranges(tail)):
+        for where, chunks in self._read_log(fork_ancestor_segment_ranges(tail)):
             for encoded in chunks:
                 self._apply_log_chunk(encoded, where)
         if self._applied_position.digest != tail.last_position.digest:
@@ -157,15 +169,9 @@ class _FileRestorer:
             )
 
     def _read_log(self, ranges: Iterable[LogRangeInSegment]) -> Iterator[tuple[str, list[bytes]]]:
-        store = self._archive.store
-
-        def read(segment_range: LogRangeInSegment) -> tuple[str, list[bytes]]:
-            chunks = SegmentReader(store).read_log_chunks(
-                segment_range.segment, segment_range.after_position, segment_range.last_position
-            )
-            return str(segment_range.segment), list(chunks)
-
-        return map_with_read_ahead(read, ranges)
+        for segment in read_log(self._archive, ranges):
+            yield segment
+            self._advance(1)
 
     def _apply_log_chunk(self, encoded: bytes, where: str) -> Chunk:
         chunk = parse_chunk_metadata(self._applied_position, encoded)
@@ -213,7 +219,20 @@ class _FileRestorer:
             )
 
 
-def _fork_ancestor_segment_ranges(tail: AncestorLogRange) -> Iterator[LogRangeInSegment]:
+def read_log(archive: Archive, ranges: Iterable[LogRangeInSegment]) -> Iterator[tuple[str, list[bytes]]]:
+    """Yield each range's object name and log chunks. Several segments are downloaded and verified in parallel."""
+
+    def read(one: LogRangeInSegment) -> tuple[str, list[bytes]]:
+        chunks = SegmentReader(archive.store).read_log_chunks(
+            one.segment, one.after_position, one.last_position
+        )
+        return str(one.segment), list(chunks)
+
+    return map_with_read_ahead(read, ranges)
+
+
+def fork_ancestor_segment_ranges(tail: AncestorLogRange) -> Iterator[LogRangeInSegment]:
+    """Yield the parts of an ancestor's log segments that a fork inherits."""
     position = tail.after_position
     for text in tail.segment_names:
         name = SegmentName.parse(text)

@@ -23,7 +23,12 @@ from raylite.actors.cold.codec import (
     encode_envelope,
 )
 from raylite.actors.cold.names import SegmentName, is_valid_database_id
-from raylite.actors.core.chunk import check_chunk_format_version, decode_header, parse_chunk_metadata
+from raylite.actors.core.chunk import (
+    check_chunk_format_version,
+    decode_header,
+    decode_page_numbers,
+    parse_chunk_metadata,
+)
 from raylite.policies.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import COLD_COMPRESSION_BLOCK_BYTES, MAX_COLD_OBJECT_BYTES
@@ -41,6 +46,7 @@ class LogChunkIndexRecord(msgspec.Struct, frozen=True, array_like=True, gc=False
         database_page_count: The size of the database after the entry, or 0 for an entry without pages.
         block_index: The index of the compressed block that holds the chunk.
         offset_in_block: The chunk's start in the uncompressed block, in bytes.
+        page_runs: The first number and the length of each run of consecutive pages. None before format 4.
     """
 
     position: Bookmark
@@ -52,6 +58,7 @@ class LogChunkIndexRecord(msgspec.Struct, frozen=True, array_like=True, gc=False
     block_index: int
     offset_in_block: int
     size_bytes: int
+    page_runs: tuple[tuple[int, int], ...] | None = None
 
 
 class CompressedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -198,13 +205,20 @@ def _group_into_blocks(chunks: Sequence[bytes]) -> Iterator[list[bytes]]:
         yield group
 
 
+def page_runs(encoded: bytes) -> tuple[tuple[int, int], ...]:
+    """Return the first number and the length of each run of consecutive pages in a log chunk."""
+    numbers = decode_page_numbers(encoded)
+    starts = [at for at, number in enumerate(numbers) if not at or number != numbers[at - 1] + 1]
+    return tuple((numbers[start], end - start) for start, end in pairwise([*starts, len(numbers)]))
+
+
 def _build_index_record(previous: Bookmark, encoded: bytes, block: int, offset: int) -> LogChunkIndexRecord:
     header, _ = decode_header(encoded)
     position = parse_chunk_metadata(previous, encoded).position
     return LogChunkIndexRecord(
         position, header.index_in_entry, header.is_last_in_entry, header.unix_time_us, header.page_size,
         header.database_page_count,
-        block, offset, len(encoded),
+        block, offset, len(encoded), page_runs(encoded),
     )  # fmt: skip
 
 
@@ -216,6 +230,8 @@ def _check_chunk_against_index(
         actual = _build_index_record(previous, encoded, indexed.block_index, indexed.offset_in_block)
     except Corrupt as error:
         raise Corrupt("cold storage", where, f"invalid log entry: {error.reason}") from error
+    if indexed.page_runs is None:
+        actual = msgspec.structs.replace(actual, page_runs=None)
     if actual != indexed:
         raise Corrupt(
             "cold storage", where, f"log entry {indexed.position} does not match the log segment's index"

@@ -164,6 +164,14 @@ def _format_chunk_location(epoch: int, sequence: int, number: int) -> str:
     return f"epoch {epoch}, sequence {sequence}, chunk {number}"
 
 
+def decode_page_numbers(encoded: bytes | memoryview) -> tuple[int, ...]:
+    """Return the numbers of a chunk's pages, without checking their order."""
+    header, count = decode_header(encoded)
+    return struct.unpack_from(
+        f">{count}I", encoded, _CHUNK_HEADER_STRUCT.size + len(header.members_or_write_outcomes)
+    )
+
+
 def decode_pages(encoded: bytes | memoryview) -> tuple[ChunkHeader, ChunkPages]:
     """Return a chunk's header and pages, or raise `Corrupt`. The page contents are views into `encoded`.
 

@@ -6,6 +6,7 @@ A follower's journal uses `FileSystem`, and a replica uses `WalFileOperations`.
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -33,6 +34,13 @@ def translate_disk_full(directory: Path) -> Generator[None]:
         if not is_disk_full(error):
             raise
         raise StorageFull(str(directory), describe_exception(error, str(directory))) from error
+
+
+def require_free_space(directory: Path, size_bytes: int) -> None:
+    """Raise `StorageFull` unless a large file fits with a tenth to spare, which concurrent writes may need."""
+    needed, free = size_bytes + size_bytes // 10, shutil.disk_usage(directory).free
+    if needed > free:
+        raise StorageFull(str(directory), f"the operation needs {needed:,} bytes, but only {free:,} are free")
 
 
 class FileSystem(Protocol):
