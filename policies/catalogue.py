@@ -84,6 +84,9 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         placement_mode: The `PlacementMode` that was set for this database.
         hosts_by_actor: The host of each primary or replica that runs in a shared host, by actor name.
         on_demand_regions: The regions in `replica_regions` whose replica has not started yet.
+        durability: "multi-region", or "region" if the followers run in the primary's region.
+        allowed_regions: The only regions that may store the database, sorted, or () for any.
+        moving_to: The target region of an unfinished move or change of durability, or "".
     """
 
     database_id: str
@@ -100,6 +103,9 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     hosts_by_actor: dict[str, str] = {}
     on_demand_regions: tuple[str, ...] = ()
     state: DatabaseState = DatabaseState.ACTIVE
+    durability: str = "multi-region"
+    allowed_regions: tuple[str, ...] = ()
+    moving_to: str = ""
 
     @property
     def primary_host_actor(self) -> str:

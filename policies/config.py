@@ -8,11 +8,18 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.jurisdictions import NO_JURISDICTIONS, parse_jurisdictions
 from raylite.policies.port_range import ANY_PORT, parse_port_range
 
 _DAY_SECONDS = 86_400
 PLACEMENT_MODE_NAMES = ("auto", "dedicated", "shared")
-CHOICES_BY_SETTING = {"placement": PLACEMENT_MODE_NAMES, "functions": ("on", "off")}
+DURABILITY_NAMES = ("multi-region", "region")
+CHOICES_BY_SETTING = {
+    "placement": PLACEMENT_MODE_NAMES,
+    "functions": ("on", "off"),
+    "durability": DURABILITY_NAMES,
+    "wan_compression": ("on", "off"),
+}
 """The allowed values of each setting that is a choice between words."""
 
 
@@ -88,6 +95,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Maximum memory of a process that runs the functions of `call`."""
     actor_ports: str = ANY_PORT
     """TCP ports on which raylite's actors listen, as `FIRST-LAST`. With `any`, the operating system chooses them."""
+    durability: str = "multi-region"
+    """Where the followers of a new database run, unless its creator chooses: across regions, or in the primary's
+    region. Existing databases keep their choice."""
+    jurisdictions: str = NO_JURISDICTIONS
+    """Sets of regions with their own cold storage, as `NAME=REGION,REGION@LOCATION`, separated by semicolons."""
+    wan_compression: str = "on"
+    """Whether actors compress what they send to actors in other regions."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:
@@ -106,6 +120,9 @@ def check_setting(name: str, value: object) -> None:
             *others, last = CHOICES_BY_SETTING[name]
             what = "a placement" if name == "placement" else f"a valid value for {name}"
             raise ParameterError(f"{value!r} is not {what}", f"Use {', '.join(others)} or {last}.")
+        return
+    if name == "jurisdictions":
+        parse_jurisdictions(str(value))
         return
     if name == "actor_ports":
         parse_port_range(value)

@@ -7,6 +7,7 @@ dedicated actor.
 from __future__ import annotations
 
 import enum
+from typing import NamedTuple
 
 import msgspec
 
@@ -114,6 +115,23 @@ def registry_epoch_from_version(version: int) -> int:
 def host_actor_name(region: str, number: int) -> str:
     """Return the name of a region's host actor `number`: a Ray actor that runs many primaries and replicas."""
     return f"{HOST_ACTOR_NAME_PREFIX}{region}:{number}"
+
+
+class HostGroup(NamedTuple):
+    """The hosts that can run the same guests. A host never restarts outside `allowed_regions`, unless that is ()."""
+
+    region: str
+    allowed_regions: tuple[str, ...] = ()
+
+    @classmethod
+    def of_host(cls, name: str) -> HostGroup:
+        """Return the group that a host's name encodes."""
+        _, region, _, *allowed = name.split(":")
+        return cls(region, tuple(allowed))
+
+    def host_name(self, number: int) -> str:
+        """Return the name of one of the group's hosts, such as `host:weur:0` or `host:weur:0:eeur:weur`."""
+        return ":".join((host_actor_name(self.region, number), *self.allowed_regions))
 
 
 def primary_or_replica_name(config: PrimaryOrReplicaConfig) -> str:

@@ -35,7 +35,7 @@ STUCK_SECONDS = 5.0
 STUCK_PROCESS_EXIT_GRACE_SECONDS = 0.1
 """Time to send errors to the callers of a stuck statement before the process exits."""
 DATABASE_BYTES = 256 << 30
-"""Maximum size of a database."""
+"""Size at which a database refuses to grow. The supported size is 10 GB, the largest that has been tested."""
 SQLITE_BUSY_TIMEOUT_SECONDS = 1.0
 """Time that a statement waits for a file lock that another connection holds."""
 NAME_CHARACTERS = name_rules.NAME_CHARACTERS
@@ -494,10 +494,12 @@ ARCHIVED_LOG_VALIDATION_WAIT_SECONDS = 5.0
 """Time that a starting replica waits for the primary to validate the log entries it loaded from cold storage."""
 DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
-LOG_COMPACTION_DELAY_SECONDS = 60.0
+MIN_BYTES_TO_REWIND_LIVE_COPY = 32 << 20
+"""Size of a database from which a past state is built from a copy of the live file, instead of being downloaded."""
+LOG_COMPACTION_DELAY_SECONDS = 15.0
 """Minimum time for which followers keep log entries after the upload to cold storage, since new replicas need them.
 
-The entries are kept for at most twice this time.
+The entries are kept for at most twice this time. All logs share a journal, so the time bounds its size under load.
 """
 COLD_SNAPSHOT_TIMEOUT_SECONDS = 6 * 3600.0
 """Time after which an unfinished snapshot or fork is abandoned."""
@@ -665,6 +667,12 @@ DRAIN_TRANSACTION_SECONDS = 10.0
 """Time that open transactions and cursors have to finish before their primary leaves a draining node."""
 NODE_DRAIN_DB_COPY_TIMEOUT_SECONDS = 3600.0
 """Time that the drain of a Ray node waits for a database to be downloaded to the node to which its primary moves."""
+LONG_OPERATION_SECONDS = 24 * 3600.0
+"""Maximum duration of a move, restore, fork or verification that keeps advancing."""
+STALLED_MOVE_SECONDS = 120.0
+"""Time for which `move` and `set_durability` wait while every attempt fails. The registry keeps trying afterwards."""
+PROGRESS_POLL_SECONDS = 0.5
+"""Interval at which a client asks for the progress of a long operation."""
 DRAIN_WAIT_SECONDS = 600.0
 """Default time that `raylite drain` waits. The drain continues afterwards."""
 

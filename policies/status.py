@@ -94,6 +94,8 @@ class ActorStatus(msgspec.Struct, frozen=True):
         sync_seconds: The total duration of the fsyncs of a follower's journal.
         capacity: The maximum number of a host's guests.
         confirm_lag_ms: The time from the commit of a replica's newest log entry until the replica applied it, or None.
+        progress: The long operations that run for the database in this process, such as
+            `downloading: 120 of 2,000 pages`.
     """
 
     actor: str
@@ -120,6 +122,7 @@ class ActorStatus(msgspec.Struct, frozen=True):
     sync_seconds: float = 0.0
     capacity: int = 0
     confirm_lag_ms: float | None = None
+    progress: tuple[str, ...] = ()
 
 
 def with_zero_lag_if_caught_up(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]:
@@ -179,6 +182,43 @@ def _count_with_noun(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
+class Survival(msgspec.Struct, frozen=True):
+    """How many failures a database survives without losing an acknowledged write or its quorum.
+
+    Attributes:
+        nodes: The number of arbitrary nodes that can be lost.
+        zones: The number of arbitrary zones that can be lost. A region without zone labels is one zone.
+        regions: The number of arbitrary regions that can be lost.
+    """
+
+    nodes: int = 0
+    zones: int = 0
+    regions: int = 0
+
+    @property
+    def summary(self) -> str:
+        """The same in words, such as `the loss of 2 nodes or 1 zone`."""
+        counts = {"node": self.nodes, "zone": self.zones, "region": self.regions}
+        losses = " or ".join(_count_with_noun(count, noun) for noun, count in counts.items() if count)
+        return f"the loss of {losses}" if losses else "no loss of a node"
+
+
+class LocationStatus(msgspec.Struct, frozen=True):
+    """The registry's report on where a database is stored.
+
+    Attributes:
+        move_step: What an unfinished move is doing, or "".
+        move_problem: Why its last attempt failed, or "".
+        warning: That the database's regions have too few nodes, or "".
+    """
+
+    survives: Survival = Survival()
+    jurisdiction: str = ""
+    move_step: str = ""
+    move_problem: str = ""
+    warning: str = ""
+
+
 class SystemOverview(msgspec.Struct, frozen=True):
     """The registry's summary of a system: its actors, its fault tolerance and the nodes being drained.
 
@@ -193,6 +233,7 @@ class SystemOverview(msgspec.Struct, frozen=True):
             replace them. See `followers_sharing_nodes`.
         hosted_database_count: The number of awake databases whose primaries run in host actors.
         drains: The nodes that raylite is leaving.
+        survival_by_durability: What a new database would survive, by "multi-region" or "region in NAME".
     """
 
     actors: tuple[str, ...]
@@ -201,6 +242,7 @@ class SystemOverview(msgspec.Struct, frozen=True):
     followers_share_nodes: bool = False
     hosted_database_count: int = 0
     drains: tuple[DrainStatus, ...] = ()
+    survival_by_durability: dict[str, Survival] = {}
 
 
 class DatabaseFileCheck(msgspec.Struct, frozen=True):

@@ -8,7 +8,8 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import ParameterError
+from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.jurisdictions import Jurisdiction, id_suffix_of, parse_jurisdictions
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RecoveryPoint
 from raylite.policies.regions import Regions
@@ -154,6 +155,21 @@ class Settings(msgspec.Struct, frozen=True):
     def __repr__(self) -> str:
         return f"<settings of system {self.system_id} in {self.data_dir}>"  # without its key
 
+    @property
+    def cold_stores(self) -> tuple[Jurisdiction, ...]:
+        """The system's own cold storage, followed by that of each jurisdiction."""
+        return (Jurisdiction("", (), self.cold), *parse_jurisdictions(self.config.jurisdictions))
+
+    def cold_store_of(self, database_id: str) -> Jurisdiction:
+        """Return the cold storage of a database. Raise `NotAllowed` if its jurisdiction is no longer defined."""
+        for one in self.cold_stores:
+            if one.id_suffix == id_suffix_of(database_id):
+                return one
+        raise NotAllowed(
+            f"using cold storage for database {database_id} while its jurisdiction is undefined",
+            "Restart raylite with `--jurisdiction` and the name that the database was created with.",
+        )
+
 
 def checked_hibernation_idle_seconds(seconds: float) -> float:
     """Validate and return the idle time, in seconds, after which a database hibernates.
@@ -208,6 +224,7 @@ class PrimaryConfig(msgspec.Struct, frozen=True):
         directory: The primary's directory, relative to its node's data directory.
         directory_lock_wait_seconds: How long to wait for the previous primary on this node to unlock the
             directory. A value below the duration of a primary's lease has no effect.
+        allowed_regions: The only regions that may store the database, or () for any.
     """
 
     database_id: str
@@ -216,6 +233,7 @@ class PrimaryConfig(msgspec.Struct, frozen=True):
     region: str
     directory: str
     directory_lock_wait_seconds: float = 0.0
+    allowed_regions: tuple[str, ...] = ()
 
 
 class ReplicaConfig(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ DATA_FORMAT_VERSION: Final = 4
 Raise it whenever the previous release could misread anything that this one stores. Every earlier format stays readable.
 """
 
-PROTOCOL: Final = 7
+PROTOCOL: Final = 8
 """The version of the messages and actor calls between processes.
 
 All processes of a cluster must use the same version.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from raylite.actors.cluster import nodes, survey
-from raylite.actors.cold import marker
+from raylite.actors.cold import encryption, marker
 from raylite.actors.cold.folder_store import open_store
 from raylite.policies import limits
 from raylite.policies.system import Settings
@@ -21,18 +21,18 @@ def find_cold_storage_problems(settings: Settings) -> list[str]:
         return []
     node_ids = {site.node for site in plan.sites}
     storage, failed = [node for node in nodes.live_nodes() if node.id in node_ids], dict[str, str]()
-    passed = nodes.run_on_nodes(
-        storage, partial(probe_cold_storage, settings.cold, settings.system_id), failed
-    )
+    passed = nodes.run_on_nodes(storage, partial(probe_cold_storage, settings), failed)
     silent = f"the check did not finish within {limits.NODE_DISK_SCAN_TIMEOUT_SECONDS:g} s"
     return survey.describe_node_failures(
         {node.id: failed.get(node.id, silent) for node in storage if node.id not in passed}
     )
 
 
-def probe_cold_storage(address: str, system_id: str) -> bool:
+def probe_cold_storage(settings: Settings) -> bool:
     """Read, write, list and delete an object in cold storage, as a primary does. Raise the store's error on failure."""
-    store = open_store(address, limits.NODE_DISK_SCAN_TIMEOUT_SECONDS / 3)
-    marker.check_store_owner(store, system_id)
-    store.now()  # writes, lists and deletes an object
+    for one in settings.cold_stores:
+        store = open_store(one.cold, limits.NODE_DISK_SCAN_TIMEOUT_SECONDS / 3)
+        marker.check_store_owner(store, settings.system_id)
+        encryption.check_key(store, marker.read_store_owner(store))
+        store.now()  # writes, lists and deletes an object
     return True

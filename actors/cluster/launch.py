@@ -41,7 +41,7 @@ from raylite.actors.startup.configs import (
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.policies.quorum import Members
 from raylite.policies.system import (
@@ -86,7 +86,14 @@ class RayCluster:
         from raylite.actors.host.host import Host
 
         options = await run_head_request(
-            partial(actor_placement_options, region, avoid, strictly=strictly, node=node)
+            partial(
+                actor_placement_options,
+                region,
+                avoid,
+                strictly=strictly,
+                node=node,
+                within=HostGroup.of_host(name).allowed_regions,
+            )
         )
         await self._start_actor(Host, name, options, name, region)
 
@@ -97,7 +104,14 @@ class RayCluster:
         from raylite.actors.primary.primary import Primary
 
         options = await run_head_request(
-            partial(actor_placement_options, config.region, avoid, strictly=strictly, node=node)
+            partial(
+                actor_placement_options,
+                config.region,
+                avoid,
+                strictly=strictly,
+                node=node,
+                within=config.allowed_regions,
+            )
         )
         await self._start_actor(Primary, primary_actor_name(config.database), options, config)
 
@@ -108,7 +122,14 @@ class RayCluster:
         from raylite.actors.replica.replica import Replica
 
         options = await run_head_request(
-            partial(actor_placement_options, region, avoid, strictly=strictly, off_head=False)
+            partial(
+                actor_placement_options,
+                region,
+                avoid,
+                strictly=strictly,
+                off_head=False,
+                within=entry.allowed_regions,
+            )
         )
         await self._start_actor(
             Replica, replica_actor_name(entry.name, region), options, replica_config(entry, region)

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raylite.actors.cold import marker, names
+from raylite.actors.cold import encryption, marker, names
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.catch_up import open_archive
+from raylite.actors.cold.connections import connect
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.recovery import plan_recovery, upload_epoch_start_entry
@@ -54,7 +54,7 @@ def take_over_cold_storage(record: SystemRecord, address: str) -> None:
     assert record.rebuilt is not None, "the system was rebuilt from a store"
     mark = OwnerMarker(record.system_id, record.registry_id)
     marker.take_over_store(open_store(address), mark, record.predecessor)
-    archive = open_archive(address, record.system_id, record.registry_id)
+    archive = Archive(connect(address, record.system_id, 0.0), record.registry_id)
     upload_epoch_start_entry(archive, record.rebuilt, SnapshotUpload(token_hex(8), boottime))
 
 
@@ -67,13 +67,14 @@ def databases_missing_from_catalogue(address: str, known: Iterable[str]) -> list
 def _system_record_from_cold_storage(address: str) -> SystemRecord:
     store = open_store(address)
     owner = marker.read_store_owner(store)
+    marker.check_jurisdiction(store, owner, "")
     if not owner.registry_id:
         raise Corrupt(
             "cold storage",
             f"marker file `{marker.FIRST_OWNER_MARKER_NAME}`",
             "the file does not say where the catalogue of databases is stored",
         )
-    rebuilt = plan_recovery(Archive(store, owner.registry_id))
+    rebuilt = plan_recovery(Archive(encryption.unlock(store, owner), owner.registry_id))
     if rebuilt.bookmark == str(empty_log_bookmark(owner.registry_id)):
         raise Corrupt(
             "cold storage",

@@ -20,6 +20,7 @@ def actor_placement_options(
     node: str = "",
     off_head: bool = True,
     sites: Sequence[FollowerLocation] = (),
+    within: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Return Ray scheduling options that confine an actor to the nodes that have a follower. Blocks.
 
@@ -35,6 +36,7 @@ def actor_placement_options(
         node: A node that overrides all other preferences, if it has a follower and is not draining.
         off_head: Whether to prefer worker nodes to the head node.
         sites: Where the followers run, if the GCS does not have the registry's start arguments yet.
+        within: The only regions in which the actor may ever run, or () for any.
 
     Raises:
         Unreachable: The cluster has no node that raylite may use.
@@ -46,6 +48,14 @@ def actor_placement_options(
     )
     held = {site.node for site in sites or (plan.sites if plan else ())}
     alive = [one for one in alive if one.id not in incompatible] or alive
+    if within and not (plan and plan.settings.simulated_region_names):
+        alive = [one for one in alive if one.region in within]
+        if not alive:
+            raise Unreachable(
+                f"the data must stay in {', '.join(within)}",
+                "the cluster has no live node there",
+                "Start a node there.",
+            )
     serving = nodes_for_non_follower_actors(
         alive, held, requires_storage_label=plan is not None and plan.goal.requires_storage_label
     )

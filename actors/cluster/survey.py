@@ -93,6 +93,11 @@ def assign_followers_to_nodes(
     absent = 0 if spare else first_new - len(homes)
     chosen = [node for node in nodes if node.id in held - unavailable]
     sites = assign_follower_actors_to_nodes(chosen, homes, first_new, FOLLOWERS - absent)
+    if inside := [node for node in chosen if node.region in growth.within_regions and not node.draining]:
+        ids = {node.id for node in inside}
+        there = {parse_follower_number(site.follower): site.node for site in sites if site.node in ids}
+        number = next_follower_number(disks, (*before, *sites))
+        sites += assign_follower_actors_to_nodes(inside, there, number)[len(there) :]
     return tuple(_assign_simulated_region(site, virtual) for site in sites) if virtual else sites
 
 
@@ -232,6 +237,19 @@ def _journal_locations_by_follower(
     return holders
 
 
+def add_simulated_followers(
+    sites: Sequence[FollowerLocation], virtual: Sequence[str], within: Collection[str], first_new: int
+) -> tuple[FollowerLocation, ...]:
+    """Return `sites` with enough followers in some simulated regions. A follower's number decides its region."""
+    first = max(first_new, next_follower_number({}, sites))
+    missing = FOLLOWERS - sum(site.region in within for site in sites)
+    possible = (
+        _assign_simulated_region(FollowerLocation(follower_actor_name(number), sites[0].node, ""), virtual)
+        for number in range(first, first + FOLLOWERS * len(virtual))
+    )
+    return (*sites, *[site for site in possible if site.region in within][: max(0, missing)])
+
+
 def _assign_simulated_region(site: FollowerLocation, virtual: Sequence[str]) -> FollowerLocation:
     return FollowerLocation(
         site.follower, site.node, virtual[parse_follower_number(site.follower) % len(virtual)]
@@ -262,6 +280,15 @@ def scan_disks_and_start_followers(
     plan = nodes.load_registry_start_args()
     assert plan is not None, "a registry is started with a plan"
     sites = tuple({site.follower: site for site in (*sites, *plan.sites)}.values())
+    within = scope.extra_node_request.within_regions
+    if settings.simulated_region_names:
+        sites = add_simulated_followers(
+            sites, settings.simulated_region_names, within, plan.next_follower_number
+        )
+        nodes.store_follower_locations(sites, plan.goal)
+        for site in sites:
+            start(site)
+        return DiskScanResult(sites)
     alive, held, failed = nodes.live_nodes(), {site.node for site in sites}, dict[str, str]()
     goal = (
         FollowerNodeCountTarget(requires_storage_label=plan.goal.requires_storage_label)
@@ -274,7 +301,9 @@ def scan_disks_and_start_followers(
             alive, held, goal, scope.extra_node_request, scope.skipped_node_ids
         )
     }
-    if not (spare or wanted or scope.new_node_ids or scope.extra_node_request.wants_all_useful_nodes):
+    if not (
+        spare or wanted or within or scope.new_node_ids or scope.extra_node_request.wants_all_useful_nodes
+    ):
         return DiskScanResult(sites)
     candidates = (
         {

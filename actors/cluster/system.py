@@ -313,7 +313,7 @@ def start_system(
         ForeignDirectory: A disk has the files of another system.
         Corrupt: Two disks have the journal of one follower.
     """
-    config_with_overrides(overrides, directory.read_config())  # fail before anything is changed
+    config = config_with_overrides(overrides, directory.read_config())  # fail before anything is changed
     if (
         nodes.load_registry_start_args() is None
     ):  # an earlier start may have been interrupted, even one of another system
@@ -329,7 +329,7 @@ def start_system(
         cold_location.check_cold_storage_unclaimed(cold_location.choose_cold_storage_address(directory, cold))
     record = directory.ensure_installation_identity(held.values())
     key = derive_auth_key((ray_private.cluster_auth_token() or record.secret).encode(), record.system_id)
-    address = cold_location.claim_cold_storage(directory, record, cold)
+    address = cold_location.claim_cold_storage(directory, record, cold, config.jurisdictions)
     settings = Settings(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,
         directory.update_cold_retention_seconds(retention_seconds), directory.update_config(overrides),
@@ -393,6 +393,7 @@ def recover_system_from_cold_storage(
     cold: str,
     discarded: str,
     retention_seconds: float = 0.0,
+    overrides: Mapping[str, float | str] | None = None,
 ) -> Settings:
     """Start a system that continues from the cold storage of a system whose disks are lost.
 
@@ -416,6 +417,7 @@ def recover_system_from_cold_storage(
         cold=cold,
         retention_seconds=retention_seconds,
         retry_seconds=limits.RECOVERY_TIMEOUT_SECONDS,
+        overrides=overrides,
         take_autoscaled=True,
     )
 
@@ -429,7 +431,12 @@ def fetch_recovery_report(settings: Settings) -> tuple[RecoveryReport, list[str]
     found: list[RecoveryReport] = ray_actors.wait_for_results(
         [registry.recovered.remote(protocol=PROTOCOL)], "the registry"
     )
-    return found[0], recovery.databases_missing_from_catalogue(settings.cold, found[0].known_database_ids)
+    known = found[0].known_database_ids
+    return found[0], [
+        one
+        for store in settings.cold_stores
+        for one in recovery.databases_missing_from_catalogue(store.cold, known)
+    ]
 
 
 def read_data_directories(

@@ -9,10 +9,11 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.connections import STORE_OWNERSHIP_CHECK_TTL_SECONDS, connect
+from raylite.actors.cold.connections import STORE_OWNERSHIP_CHECK_TTL_SECONDS, connect_for_database
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
+from raylite.policies.jurisdictions import id_suffix_of
 from raylite.policies.system import Settings
 
 ResultT = TypeVar("ResultT")
@@ -41,7 +42,7 @@ class FencedStore:
     @property
     def path_or_url(self) -> str:
         """The store's path or URL, for messages."""
-        return self._path_or_url
+        return self._connected_store.path_or_url if self._connected_store else self._path_or_url
 
     def put(self, name: str, data: bytes) -> None:
         """Create an object unless its name is taken. See `Store.put`."""
@@ -87,8 +88,8 @@ class RevocableArchiveAccess:
 
         The archive's first request checks that the store belongs to this system.
         """
-        address = self._settings.cold
-        connected = partial(connect, address, self._settings.system_id, marker_age_seconds)
+        address = "of the database's jurisdiction" if id_suffix_of(self.database_id) else self._settings.cold
+        connected = partial(connect_for_database, self._settings, self.database_id, marker_age_seconds)
         return Archive(FencedStore(address, connected, lambda: self.is_fenced), self.database_id)
 
     def fence(self) -> None:

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.cold import marker, names
+from raylite.actors.cold import encryption, keys, marker, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.restore import map_with_read_ahead, restore
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.storage.files import RealFileSystem
-from raylite.policies.errors import Corrupt
+from raylite.policies.errors import Corrupt, NotAllowed
 
 CopyProgressCallback = Callable[[int, int], None]
 """A callback that receives the number of bytes copied so far, and the total."""
@@ -25,27 +25,57 @@ def copy_store(source: Store, target: Store, on_progress: CopyProgressCallback) 
     """Copy the objects that `target` lacks from `source`, and return their size in bytes. Nothing is deleted.
 
     If the copy is interrupted, `target` can still restore all that it could before, and the next call
-    continues. Raises `ForeignDirectory` if `target` belongs to another system, and the errors of both stores.
+    continues. Encrypted objects are copied as they are. Plain objects are encrypted if this node has a key.
+
+    Raises `ForeignDirectory` if `target` belongs to another system or jurisdiction, and the errors of both stores.
     """
     owner = marker.read_store_owner(source)
+    converts = not owner.is_encrypted and bool(keys.load_operator_keys())
     if target.read(marker.FIRST_OWNER_MARKER_NAME) is not None:
-        marker.check_owner_and_upgrade_format(target, owner.system_id)
+        marker.check_jurisdiction(
+            target, marker.check_owner_and_upgrade_format(target, owner.system_id), owner.jurisdiction
+        )
     existing = {one.name for one in target.list(names.DATABASES_FOLDER)}
+    was_encrypted = bool(target.list(names.OPERATOR_KEYS_FOLDER))
+    is_used = existing or was_encrypted or marker.find_store_owner(target)
+    if is_used and was_encrypted != (converts or owner.is_encrypted):
+        raise NotAllowed(
+            f"mixing encrypted and unencrypted objects in {target.path_or_url}",
+            "Copy to a new, empty location.",
+        )
+    if converts and not was_encrypted:
+        keys.accept_newest_operator_key(target)
     manifests = [one for one in source.list(names.DATABASES_FOLDER) if names.is_manifest(one.name)]
     # This listing comes after that of the manifests, so it includes every object that they need.
     others = [one for one in source.list(names.DATABASES_FOLDER) if not names.is_manifest(one.name)]
     missing = [[one for one in group if one.name not in existing] for group in (others, manifests)]
     size_bytes, copied_bytes = sum(one.size_bytes for group in missing for one in group), 0
+    for folder in (names.OPERATOR_KEYS_FOLDER, names.DATA_KEYS_FOLDER, names.JURISDICTIONS_FOLDER):
+        _copy_folder(source, target, folder)
+    if converts:
+        target = encryption.EncryptedStore(target)
     for group in missing:
         for copied in map_with_read_ahead(partial(_copy_object, source, target), group):
             copied_bytes += copied
             on_progress(copied_bytes, size_bytes)
+    if converts:
+        marker.claim_store(target, msgspec.structs.replace(owner, is_encrypted=True))
+        return copied_bytes
     for one in (
         *source.list(marker.SUCCESSOR_OWNER_MARKERS_FOLDER),
         ObjectInfo(marker.FIRST_OWNER_MARKER_NAME, 0, 0.0),
     ):  # the first marker comes last, because a store without it has no owner
         _copy_object(source, target, one)
     return copied_bytes
+
+
+def _copy_folder(source: Store, target: Store, folder: str) -> None:
+    """Copy a folder's missing objects. The second listing finds a key that a rotation has renamed meanwhile."""
+    existing = {one.name for one in target.list(folder)}
+    for _ in range(2):
+        missing = [one for one in source.list(folder) if one.name not in existing]
+        sum(map_with_read_ahead(partial(_copy_object, source, target), missing))
+        existing.update(one.name for one in missing)
 
 
 def _copy_object(source: Store, target: Store, one: ObjectInfo) -> int:

@@ -5,29 +5,29 @@ A primary or replica needs this if it has no file, or lacks entries that the fol
 
 from __future__ import annotations
 
-from raylite.actors.cold import marker
-from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.chain import SegmentChain
-from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.restore import restore
-from raylite.actors.cold.segment_reader import SegmentReader
+from raylite.actors.cold.connections import connect_for_database
+from raylite.actors.cold.restore import read_log, restore
 from raylite.actors.core.idempotency import IdempotencyKeys
+from raylite.actors.platform import operations
 from raylite.actors.platform.machine import boottime
-from raylite.actors.storage.files import RealFileSystem
+from raylite.actors.storage.files import RealFileSystem, require_free_space
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
+from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_CATCH_UP_FINAL_ROUND_SECONDS
+from raylite.policies.limits import COLD_CATCH_UP_FINAL_ROUND_SECONDS, MIN_LOG_BYTES_BEFORE_SNAPSHOT
+from raylite.policies.system import Settings
 
 
-def open_archive(address: str, system_id: str, database_id: str) -> Archive:
+def open_archive(settings: Settings, database_id: str) -> Archive:
     """Open a database's archive in cold storage, after checking that this raylite system owns the store.
 
     Raises `Unreachable` if the store has no owner marker, and `ForeignDirectory` if another system owns it.
     See `marker.check_owner_and_upgrade_format`.
     """
-    store = open_store(address)
-    marker.check_owner_and_upgrade_format(store, system_id)
+    store = connect_for_database(settings, database_id)
     return Archive(store, database_id)
 
 
@@ -71,9 +71,24 @@ def catch_up(
                 f"cold storage {archive.store.path_or_url}",
                 f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
-        generation = _apply_log_or_restore_file(archive, generation, goal)
+        if _is_snapshot_shorter(archive, archive_state, generation.applied_position):
+            generation = _restore_whole_file(archive, generation, goal, "")
+        else:
+            generation = _apply_log_or_restore_file(archive, generation, goal)
         if boottime() - began < COLD_CATCH_UP_FINAL_ROUND_SECONDS:
             return generation
+
+
+def _is_snapshot_shorter(archive: Archive, state: ArchiveState, applied: Bookmark) -> bool:
+    """Return whether the newest snapshot is a much smaller download than the log that leads to it from `applied`."""
+    manifest = state.manifest
+    if applied.sequence >= manifest.snapshot_state.bookmark.sequence:
+        return False
+    end = manifest.end_position_sort_key
+    log_bytes = sum(
+        one.size_bytes for name, one in archive.list_segments(applied) if name.end_position_sort_key <= end
+    )
+    return log_bytes > manifest.snapshot_chunk_bytes + MIN_LOG_BYTES_BEFORE_SNAPSHOT
 
 
 def _apply_log_or_restore_file(
@@ -96,13 +111,17 @@ def _apply_log_or_restore_file(
 def _apply_log(
     archive: Archive, generation: DatabaseFileGeneration, goal: Bookmark, chain: SegmentChain
 ) -> DatabaseFileGeneration:
-    reader = SegmentReader(archive.store)
-    with DatabaseFileReplay(generation, goal) as replay:
-        for segment_range in chain.ranges:
-            for encoded in reader.read_log_chunks(
-                segment_range.segment, segment_range.after_position, segment_range.last_position
-            ):
+    last = archive.find_last_complete_entry(chain.ranges)
+    growth = (last.database_page_count if last else 0) * PAGE_SIZE - generation.database_path.stat().st_size
+    require_free_space(generation.folder_path, growth)
+    with (
+        DatabaseFileReplay(generation, goal) as replay,
+        operations.track(archive.database_id, "downloading", len(chain.ranges), "objects") as advance,
+    ):
+        for _, chunks in read_log(archive, chain.ranges):
+            for encoded in chunks:
                 replay.apply_chunk(encoded)
+            advance(1)
     return generation
 
 

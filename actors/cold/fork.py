@@ -101,23 +101,9 @@ def _build_fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> M
         fork_id,
         fork_start_position(fork_id, plan.target_position),
         time_us,
-        _page_count_after_restore(archive, plan),
+        archive.page_count_after(plan),
     )
     return Manifest(state, parent.chunks, tuple(tails), str(plan.target_position))
-
-
-def _page_count_after_restore(archive: Archive, plan: RestorePlan) -> int:
-    """Return the size in pages of the database that `plan` restores, from the newest log entry that wrote pages."""
-    for segment_range in reversed(plan.segment_chain.ranges):
-        index = archive.segment_reader.read_index(segment_range.segment)
-        first, end = (
-            index.count_chunks_up_to(segment_range.after_position),
-            index.count_chunks_up_to(segment_range.last_position),
-        )
-        for indexed in reversed(index.log_chunks[first:end]):
-            if indexed.is_last_in_entry and indexed.database_page_count:
-                return indexed.database_page_count
-    return plan.manifest.snapshot_state.page_count
 
 
 def _check_source_snapshot_exists(archive: Archive, plan: RestorePlan) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from array import array
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from hashlib import blake2b
@@ -12,6 +13,7 @@ from typing import Final
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.restore import restore
+from raylite.actors.platform import operations
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.sqlite.connection import heap_limit_bytes
 from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
@@ -50,7 +52,7 @@ class TimeTravelFileCache:
         """
         if goal.history != empty_log_bookmark(archive.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
-        path = self._directory / f"{archive.database_id}.{goal}{_CACHED_FILE_SUFFIX}"
+        path = self._path(archive.database_id, goal)
         if not self._mark_recently_used(path):
             try:
                 self._restore_file(archive, goal, path)
@@ -62,6 +64,30 @@ class TimeTravelFileCache:
                 self._restore_file(archive, goal, path)
             self._evict_files(path, self._limit_bytes)
         return path
+
+    def find(self, database_id: str, goal: Bookmark) -> Path | None:
+        """Return the cached file of a state, or None."""
+        path = self._path(database_id, goal)
+        return path if self._mark_recently_used(path) else None
+
+    def make_room(self, size_bytes: int) -> None:
+        """Evict idle files, so that another of this size does not take the cache far over its limit."""
+        self._evict_files(self._directory, self._limit_bytes - size_bytes, _MIN_IDLE_SECONDS_BEFORE_EVICTION)
+
+    def add(self, database_id: str, goal: Bookmark, file: Path) -> Path:
+        """Move a complete database file into the cache, and return its new path."""
+        path, descriptor = self._path(database_id, goal), self._file_system.open(file)
+        try:
+            self._file_system.fdatasync(descriptor)  # the cache outlives a reboot
+        finally:
+            self._file_system.close(descriptor)
+        self._file_system.rename(file, path)
+        self._mark_recently_used(path)
+        self._evict_files(path, self._limit_bytes)
+        return path
+
+    def _path(self, database_id: str, goal: Bookmark) -> Path:
+        return self._directory / f"{database_id}.{goal}{_CACHED_FILE_SUFFIX}"
 
     def _mark_recently_used(self, path: Path) -> bool:
         try:
@@ -129,15 +155,23 @@ They hold the journal mode, counters, and SQLite's version.
 """
 
 
-def copy_live_database(snapshot: Snapshot, folder: Path) -> Path:
+def copy_live_database(snapshot: Snapshot, folder: Path, database_id: str) -> Path:
     """Copy a read snapshot of the live database into `folder`, close the snapshot, and return the path.
 
     Blocks.
     """
+    copied = 0
+
+    def report(size_bytes: int) -> None:
+        nonlocal copied
+        advance((size_bytes - copied) // PAGE_SIZE)
+        copied = size_bytes
+
     try:
         with translate_disk_full(folder):
             folder.mkdir(parents=True)
-        snapshot.copy_to_file_and_close(folder / "live", lambda _: None)
+        with operations.track(database_id, "copying", snapshot.size_bytes // PAGE_SIZE) as advance:
+            snapshot.copy_byte_for_byte(folder / "live", report)
     finally:
         snapshot.close()
     return folder / "live"
@@ -149,48 +183,38 @@ def compare_restore_with_live_file(
     """Restore a database from cold storage as of the log entry `goal`, and compare it with `live`. Blocks.
 
     `live` is a copy of the primary's file at that entry. Returns the result of the comparison, or a
-    `Corrupt` error if SQLite finds `live` itself corrupt. The restore creates a second file of the same
-    size beside `live`. Raises `StorageFull` if that does not fit, and the store's errors if a request
-    fails.
+    `Corrupt` error if SQLite finds `live` itself corrupt. The restore overwrites `live`, so that the disk
+    needs room for only one copy. Raises the store's errors if a request fails.
     """
-    restored = live.with_name("restored")
-    try:
-        restore(archive, goal, RealFileSystem(), restored)
-    except Corrupt as error:
-        return Verified(str(goal), 0, "", (error.summary,))
-    found = _compare_live_and_restored_files(goal, live, restored, extensions)
-    if found.problems:
-        corruption = check_integrity(live, extensions)
-        if corruption:
-            return Corrupt(
-                "the primary's database file",
-                f"at bookmark {goal}",
-                f"SQLite's integrity check failed: {corruption[0]}",
-            )
-    return found
-
-
-def _compare_live_and_restored_files(
-    goal: Bookmark, live: Path, restored: Path, extensions: EngineExtensionFactories
-) -> Verified:
-    digest = blake2b(digest_size=16)
-    different: list[int] = []
-    for number, (live_page, restored_page) in enumerate(
-        zip(_read_pages_with_masked_header(live), _read_pages_with_masked_header(restored), strict=False), 1
-    ):
-        digest.update(restored_page)
-        if live_page != restored_page:
-            different.append(number)
-    sizes = live.stat().st_size, restored.stat().st_size
+    live_pages = live.stat().st_size // PAGE_SIZE
+    with operations.track(archive.database_id, "verifying", 3, "steps") as advance:
+        if corruption := check_integrity(live, extensions):
+            reason = f"SQLite's integrity check failed: {corruption[0]}"
+            return Corrupt("the primary's database file", f"at bookmark {goal}", reason)
+        advance(1)
+        live_hashes = array("q", map(hash, _read_pages_with_masked_header(live)))  # 64 bits of SipHash
+        try:
+            restored_pages = restore(archive, goal, RealFileSystem(), live).page_count
+        except Corrupt as error:
+            return Verified(str(goal), 0, "", (error.summary,))
+        advance(1)
+        digest, different = blake2b(digest_size=16), array("I")
+        for number, page in enumerate(_read_pages_with_masked_header(live), 1):
+            digest.update(page)
+            if number <= live_pages and hash(page) != live_hashes[number - 1]:
+                different.append(number)
     problems = [f"page {one} differs from the copy restored from cold storage" for one in different[:5]]
     if len(different) > len(problems):
         problems.append(f"{len(different) - len(problems)} more pages differ")
-    if sizes[0] != sizes[1]:
-        problems.append(f"the database has {sizes[0]} bytes, but the restored copy has {sizes[1]}")
-    problems += [
-        f"the restored copy fails the integrity check: {one}" for one in check_integrity(restored, extensions)
-    ]
-    return Verified(str(goal), sizes[1] // PAGE_SIZE, digest.hexdigest(), tuple(problems))
+    if live_pages != restored_pages:
+        problems.append(
+            f"the database has {live_pages * PAGE_SIZE} bytes, but the restored copy has {restored_pages * PAGE_SIZE}"
+        )
+    if problems:
+        problems += [
+            f"the restored copy fails the integrity check: {one}" for one in check_integrity(live, extensions)
+        ]
+    return Verified(str(goal), restored_pages, digest.hexdigest(), tuple(problems))
 
 
 def _read_pages_with_masked_header(path: Path) -> Iterator[bytes]:

@@ -316,7 +316,11 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
     for one in store.list(names.archive_folder(database_id)):
         if one.name not in kept:
             store.delete(one.name)
-    return not store.list(names.archive_folder(database_id))
+    if store.list(names.archive_folder(database_id)):
+        return False
+    for one in store.list(names.data_key_folder(database_id)):
+        store.delete(one.name)
+    return True
 
 
 def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set[str]:

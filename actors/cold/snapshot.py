@@ -164,7 +164,8 @@ def _write_snapshot_chunk(store: Store, name: SnapshotChunkName, pages: bytes) -
     data = _CHUNK_HEADER_STRUCT.pack(_CHUNK_MAGIC, _CHUNK_FORMAT_VERSION, len(pages), checksum(frame)) + frame
     ref = SnapshotChunkRef(name.database_id, name.upload_id, name.digest, len(pages) // PAGE_SIZE, len(data))
     store.put(str(name), data)
-    read_snapshot_chunk(store, ref)
+    if fetch_range(store, str(name), 0, len(data)) != data:
+        read_snapshot_chunk(store, ref)  # it says what is wrong
     return ref
 
 

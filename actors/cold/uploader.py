@@ -121,7 +121,7 @@ class Uploader:
         self._archive_state_read_at = -math.inf
         self._wake_event = asyncio.Event()
         self._upload_attempt_ended_event = asyncio.Event()
-        self._last_archived_timestamp_us = self._consecutive_log_read_failures = 0
+        self._last_archived_timestamp_us = self._consecutive_log_read_failures = self._upload_count = 0
 
     def on_bytes_committed(self, size: int) -> None:
         """Record that another `size` bytes of log chunks are committed.
@@ -188,11 +188,13 @@ class Uploader:
     async def flush(self, position: Bookmark, seconds: float) -> None:
         """Wait until the log is in cold storage up to the committed entry `position`.
 
-        Another task must be executing `run`. Raises `Unreachable` after `seconds`, quoting any upload
+        Another task must be executing `run`. Raises `Unreachable` after `seconds` without an upload, quoting any
         failure, or at once if the archive has an entry that is not in this database's log.
         """
-        end = self._environment.now() + seconds
+        end, uploads = self._environment.now() + seconds, self._upload_count
         while not self.schedule.is_archived(position):
+            if uploads != self._upload_count:
+                end, uploads = self._environment.now() + seconds, self._upload_count
             left = end - self._environment.now()
             if left <= 0 or self.conflicting_archived_position is not None:
                 what = f"cold storage {self._archive.store.path_or_url}"
@@ -318,6 +320,7 @@ class Uploader:
         chunks, index = await self._environment.run_in_thread(
             partial(self._append_to_archive, action.after_position, found)
         )
+        self._upload_count += 1
         drained = drained and len(chunks) == len(found)
         self._last_archived_timestamp_us = index.log_chunks[-1].time_us
         complete = next((one.position for one in reversed(index.log_chunks) if one.is_last_in_entry), None)

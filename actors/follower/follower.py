@@ -41,6 +41,7 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
+from raylite.policies.jurisdictions import id_suffix_of
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import Settings, primary_or_replica_directory
 
@@ -77,11 +78,9 @@ class Follower(ActorService):
         self._log_store: LogStore | None = None
         self._journal_open_error: Error | None = None
         self._journal_open_attempted_event = asyncio.Event()
-        self._next_cold_storage_check_at, self._cold_storage_check_lock, self._cold_storage_problem = (
-            0.0,
-            asyncio.Lock(),
-            "",
-        )
+        self._cold_storage_check_lock = asyncio.Lock()
+        self._next_cold_check_by_id_suffix: dict[str, float] = {}
+        self._cold_problem_by_id_suffix: dict[str, str] = {}
         self.spawn(self._open_journal_and_serve())
 
     async def endpoint(self) -> Endpoint:
@@ -125,7 +124,7 @@ class Follower(ActorService):
                 return self._remove_database_files_then_reply(
                     payload.database_id, self._log_store.receive(payload)
                 )
-            case m.CompactLogRequest() if boottime() >= self._next_cold_storage_check_at:
+            case m.CompactLogRequest() if self._is_cold_check_due(payload.database_id):
                 return self._compact_log(self._log_store, payload)
             case _:
                 return self._log_store.receive(payload)
@@ -143,7 +142,7 @@ class Follower(ActorService):
             reason = "the follower is still checking its access to cold storage"
             raise Unreachable(self.name, reason) from None
         try:
-            if boottime() >= self._next_cold_storage_check_at:
+            if self._is_cold_check_due(payload.database_id):
                 await self._check_cold_storage_readable(payload.database_id)
         finally:
             self._cold_storage_check_lock.release()
@@ -151,18 +150,19 @@ class Follower(ActorService):
             raise Unreachable(self.name, "the follower has stopped")
         return await _await_reply_if_deferred(logs.receive(payload))
 
+    def _is_cold_check_due(self, database: str) -> bool:
+        return boottime() >= self._next_cold_check_by_id_suffix.get(id_suffix_of(database), 0.0)
+
     async def _check_cold_storage_readable(self, database: str) -> None:
-        """Raise if this node cannot read the system's cold storage, and record the problem for `status`."""
-        settings = self.settings
+        """Raise if this node cannot read the database's cold storage, and record the problem for `status`."""
+        suffix = id_suffix_of(database)
         try:
-            await asyncio.to_thread(open_archive, settings.cold, settings.system_id, database)
+            await asyncio.to_thread(open_archive, self.settings, database)
         except Error as error:
-            self._cold_storage_problem = error.summary
+            self._cold_problem_by_id_suffix[suffix] = error.summary
             raise
-        self._cold_storage_problem, self._next_cold_storage_check_at = (
-            "",
-            boottime() + limits.LOG_COMPACTION_DELAY_SECONDS,
-        )
+        self._cold_problem_by_id_suffix.pop(suffix, None)
+        self._next_cold_check_by_id_suffix[suffix] = boottime() + limits.LOG_COMPACTION_DELAY_SECONDS
 
     async def _remove_database_files_then_reply(
         self, database: str, reply: WireMessage | DeferredReply[WireMessage]
@@ -278,7 +278,7 @@ class Follower(ActorService):
             await asyncio.sleep(seconds / 4)
             leaderless = logs.leaderless_databases(boottime(), seconds)
             for start in range(0, len(leaderless), limits.DATABASES_PER_MEMBERSHIP_CHECK):
-                if self._cold_storage_problem:  # current members cannot compact without cold storage either
+                if "" in self._cold_problem_by_id_suffix:  # current members cannot compact either
                     break
                 asked = leaderless[start : start + limits.DATABASES_PER_MEMBERSHIP_CHECK]
                 with suppress(Error):  # the next round asks again
@@ -290,7 +290,7 @@ class Follower(ActorService):
                 await asyncio.sleep(_MEMBERSHIP_CHECK_PAUSE_SECONDS)
 
     def _read_cold_storage_log_history(self, database: str) -> LogHistory | None:
-        return read_archived_history(open_archive(self.settings.cold, self.settings.system_id, database))
+        return read_archived_history(open_archive(self.settings, database))
 
     async def _remove_unused_database_copies(self) -> None:
         """Periodically delete the unused files of former primaries and replicas, so that they do not fill the disk."""
@@ -316,11 +316,10 @@ class Follower(ActorService):
             "automatically from the other followers"
             for database in lost
         ]
-        unseen = (
-            [f"the follower cannot compact its journal without cold storage: {self._cold_storage_problem}"]
-            if self._cold_storage_problem
-            else []
-        )
+        unseen = [
+            f"the follower cannot compact its journal without cold storage: {problem}"
+            for problem in self._cold_problem_by_id_suffix.values()
+        ]
         conflicts = [
             f"data loss: this former follower of database {database} holds committed log entries up to "
             f"{commit_position} that the database lacks. Run `raylite resolve NAME` to save the follower's state as a "

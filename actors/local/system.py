@@ -104,13 +104,13 @@ class LocalSystem:
         await asyncio.to_thread(data_format.check_stored_format_versions, self._data_directory.path)
         self._data_directory.lock()
         await asyncio.to_thread(self._data_directory.wait_until_journals_unlocked)
-        config_with_overrides(
+        wanted = config_with_overrides(
             overrides, self._data_directory.read_config()
         )  # fail before anything is changed
         record = self._data_directory.ensure_installation_identity((self._data_directory.read_contents(),))
         key, cold = (
             derive_auth_key(record.secret.encode(), record.system_id),
-            claim_cold_storage(self._data_directory, record, ""),
+            claim_cold_storage(self._data_directory, record, "", wanted.jurisdictions),
         )
         path, regions = str(self._data_directory.path), Regions()
         retention = self._data_directory.update_cold_retention_seconds(0)
@@ -127,7 +127,8 @@ class LocalSystem:
             self._data_directory.update_config(overrides),
         )
         await asyncio.to_thread(check_local_ports_and_disk, settings, _LOOPBACK_ADDRESS)
-        names = [follower_actor_name(number) for number in range(limits.FOLLOWERS)]
+        stored = [one.follower_number for one in self._data_directory.read_contents().journals]
+        names = [follower_actor_name(number) for number in sorted({*range(limits.FOLLOWERS), *stored})]
         for name in names:
             self._start_follower(name, settings)
         await asyncio.gather(

@@ -12,10 +12,19 @@ from typing import Protocol
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies.catalogue import DatabaseEntry, Fork, PageOfDatabaseEntries
 from raylite.policies.hosting import HostedActorBookmarkChanges
+from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.routes import RouteChanges
-from raylite.policies.status import ActorStatus, DrainStatus, Restored, SystemOverview, TimeSpan, Verified
+from raylite.policies.status import (
+    ActorStatus,
+    DrainStatus,
+    LocationStatus,
+    Restored,
+    SystemOverview,
+    TimeSpan,
+    Verified,
+)
 from raylite.policies.tokens import Token
 
 
@@ -41,8 +50,8 @@ class PrimaryMethods(CommonActorMethods, Protocol):
     async def time_travel_span(self, database_id: str, /) -> TimeSpan:
         """Return the oldest and the newest state of the database that time travel can read."""
 
-    async def download_past_state(self, database_id: str, bookmark: str, /) -> None:
-        """Download the database's state at a bookmark from cold storage, without changing the database."""
+    async def wait_until_started(self) -> None:
+        """Wait a limited time until the database is open."""
 
     async def restore(self, database_id: str, bookmark: str, /) -> Restored:
         """Restore the database to its state at a bookmark (log position).
@@ -149,14 +158,32 @@ class RegistryMethods(Protocol):
         fork: Fork | None = None,
         former: str = "",
         placement: str = "auto",
+        where: LocationRequest = ANYWHERE,
         /,
     ) -> DatabaseEntry:
         """Create a database and return its catalogue entry. See `Registry.create` for the arguments."""
 
     async def get_or_create_database(
-        self, name: str, location_hint: str, client_region: str, placement: str = "auto", /
+        self,
+        name: str,
+        location_hint: str,
+        client_region: str,
+        placement: str = "auto",
+        where: LocationRequest = ANYWHERE,
+        /,
     ) -> DatabaseEntry:
         """Return the catalogue entry of the named database. First create the database if it does not exist."""
+
+    async def create_fork(
+        self, name: str, parent_id: str, fork_id: str, fork: Fork, placement: str, /
+    ) -> DatabaseEntry:
+        """Record a fork that its parent's primary has written to cold storage."""
+
+    async def relocate(self, name: str, database_id: str, region: str, durability: str, /) -> None:
+        """Start to move a database to a region, or to change its durability."""
+
+    async def location_status(self, name: str, /) -> tuple[DatabaseEntry, LocationStatus]:
+        """Return a database's entry, what its followers survive, and the progress of its move."""
 
     async def wake(self, name: str, /) -> DatabaseEntry:
         """Start a database's primary if the database is hibernating, and return its catalogue entry."""

@@ -46,7 +46,10 @@ class DiskScanResult(msgspec.Struct, frozen=True):
 
 
 class Cluster(Protocol):
-    """Starts and stops actors by name. Every method has a deadline, and raises an `Error` if it fails."""
+    """Starts and stops actors by name. Every method has a deadline, and raises an `Error` if it fails.
+
+    A primary, replica or host never starts or restarts outside the `allowed_regions` of its database or `HostGroup`.
+    """
 
     def actor_proxy(
         self, kind: Callable[..., ActorT], name: str, *, host: str = "", seconds: float = ...

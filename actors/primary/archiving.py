@@ -21,6 +21,7 @@ from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.past import TimeTravelFileCache, compare_restore_with_live_file, copy_live_database
+from raylite.actors.cold.rewind import rewind
 from raylite.actors.cold.snapshot import FilePageSource, SnapshotUpload, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
@@ -28,6 +29,7 @@ from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.transfers import SnapshotWithLogPosition
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_seconds, wall_us
+from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.scheduler.cursors import Cursor
@@ -35,7 +37,8 @@ from raylite.actors.scheduler.past_read import run_time_travel_query
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.directory import new_scratch_folder_path
-from raylite.actors.storage.files import RealFileSystem, translate_disk_full
+from raylite.actors.storage.files import RealFileSystem
+from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -78,6 +81,7 @@ class ArchiveManager:
         defer: bool = False,
     ) -> None:
         self._committed_log, self._primary_directory, self._get_time_us = source, directory, clock_us
+        self._database_id = database_id
         self._revocable_archive_access = access = RevocableArchiveAccess(settings, database_id)
         self._past_state_cache_directory, self._config = past, settings.config
         self._archive_repair_worker = ArchiveJobRunner(access, pools.create_archive_read_executor())
@@ -219,9 +223,9 @@ class ArchiveManager:
         If the archive holds conflicting histories, a restore uses the one with the highest epoch. This
         primary's epoch must therefore exceed the epoch of any conflicting entry.
         """
-        async with _temporary_folder(self._primary_directory) as folder:
+        async with self.temporary_folder() as folder:
             taken = await take_snapshot()
-            await threads.run_in_thread(_copy_snapshot_to_file_and_close, taken.snapshot, folder / "live")
+            await threads.run_in_thread(copy_live_database, taken.snapshot, folder, self._database_id)
             write = partial(
                 self._upload_snapshot_file, folder / "live", taken.bookmark, self._committed_log.epoch_table()
             )
@@ -296,14 +300,9 @@ class ArchiveManager:
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
     async def query_past_state(
-        self, query: Query, goal: Bookmark, cursor: Cursor | None = None
+        self, query: Query, path: Path, deadline: float, cursor: Cursor | None = None
     ) -> ExecutionResult:
-        """Run a query on the database as it was at the log position `goal`.
-
-        Raises `BookmarkError` if that state is no longer kept, and `NotAllowed` if the query would write.
-        """
-        deadline = boottime() + query.seconds
-        path = await self.get_time_travel_database_file(goal)
+        """Run a query on the database file of a past state. Raises `NotAllowed` if the query would write."""
         execution = await self._past_state_query_worker.run_in_thread(
             lambda: run_time_travel_query(
                 path, query, deadline - boottime(), self._config, READ_CONNECTION_EXTENSIONS, cursor
@@ -325,10 +324,32 @@ class ArchiveManager:
         await self.upload_log_through(goal)
         archive = self._revocable_archive_access.open_archive()
         return await self._archive_read_worker.run_in_thread(
-            lambda: TimeTravelFileCache(
-                self._past_state_cache_directory, RealFileSystem(), wall_seconds
-            ).get_or_restore_file(archive, goal)
+            lambda: self.open_past_cache().get_or_restore_file(archive, goal)
         )
+
+    def open_past_cache(self) -> TimeTravelFileCache:
+        """Return this node's cache of past states. Blocks."""
+        return TimeTravelFileCache(self._past_state_cache_directory, RealFileSystem(), wall_seconds)
+
+    async def rewind(
+        self, path: Path, goal: Bookmark, newer: Bookmark | None, held: PageSet | None = None
+    ) -> PageSet:
+        """Write the pages that changed after `goal` into a file in a temporary folder. See `cold.rewind.rewind`.
+
+        `newer` is the last entry to undo, or None for the newest committed one.
+        """
+        last, archive = (
+            newer or self._committed_log.newest_position(),
+            self._revocable_archive_access.open_archive(),
+        )
+        await self.upload_log_through(last)
+
+        def download() -> PageSet:
+            with translate_temp_file_os_errors(path):
+                path.parent.mkdir(exist_ok=True)
+                return rewind(archive, goal, last, RealFileSystem(), path, held)
+
+        return await self._archive_read_worker.run_in_thread(download)
 
     async def create_fork(self, fork_id: str, goal: Bookmark) -> int:
         """Create the archive of a new database, `fork_id`, from this database's state at the log position `goal`.
@@ -347,8 +368,8 @@ class ArchiveManager:
         The snapshot is copied and closed first, because cold storage can be slow.
         """
         self._revocable_archive_access.check_not_fenced()
-        async with _temporary_folder(self._primary_directory) as folder:
-            live = await threads.run_in_thread(copy_live_database, snapshot, folder)
+        async with self.temporary_folder() as folder:
+            live = await threads.run_in_thread(copy_live_database, snapshot, folder, self._database_id)
             await self.upload_log_through(goal)
             try:
                 return await self._past_state_query_worker.run_in_thread(
@@ -364,19 +385,11 @@ class ArchiveManager:
                 self._revocable_archive_access.check_not_fenced()  # the next primary has removed the folder
                 raise
 
-
-@contextlib.asynccontextmanager
-async def _temporary_folder(directory: Path) -> AsyncGenerator[Path]:
-    """Yield the path for a temporary folder in the primary's directory, and remove the folder afterwards."""
-    folder = new_scratch_folder_path(directory)
-    try:
-        yield folder
-    finally:
-        await threads.run_in_thread(partial(shutil.rmtree, folder, ignore_errors=True))
-
-
-def _copy_snapshot_to_file_and_close(snapshot: Snapshot, path: Path) -> None:
-    with contextlib.closing(snapshot):
-        with translate_disk_full(path.parent):
-            path.parent.mkdir()
-        snapshot.copy_byte_for_byte(path)
+    @contextlib.asynccontextmanager
+    async def temporary_folder(self) -> AsyncGenerator[Path]:
+        """Yield the path for a temporary folder in the primary's directory, and remove the folder afterwards."""
+        folder = new_scratch_folder_path(self._primary_directory)
+        try:
+            yield folder
+        finally:
+            await threads.run_in_thread(partial(shutil.rmtree, folder, ignore_errors=True))

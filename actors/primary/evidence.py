@@ -73,7 +73,5 @@ def _commit_positions_in_local_files(directory: Path) -> list[Bookmark]:
 
 
 def _commit_positions_in_archive(settings: Settings, database_id: str) -> list[Bookmark]:
-    held = (
-        open_archive(settings.cold, settings.system_id, database_id).read_state() if settings.cold else None
-    )
+    held = open_archive(settings, database_id).read_state() if settings.cold else None
     return [held.newest_restore_point.bookmark] if held else []

@@ -27,7 +27,7 @@ from raylite.policies.quorum import Member, Members
 
 _NO_SPARE_FOLLOWER_MESSAGE: Final = "no spare follower is available"
 _NO_SPARE_FOLLOWER_ADVICE: Final = (
-    "A spare must respond, have free disk space and accept this database's log. "
+    "A spare must respond, have free disk space, run in a region that the database may use, and accept its log. "
     "Check the other followers with `raylite status`, or add a node"
 )
 
@@ -101,7 +101,7 @@ class FollowerReplacer:
             Unreachable: There is no spare follower, or the replacement timed out. After a timeout it may
                 still complete.
         """
-        before = self._follower_names()
+        before = self.follower_names()
         if follower not in before:
             return ""
         if other in before:
@@ -113,7 +113,7 @@ class FollowerReplacer:
         self._membership_review_timer.review_requested_event.set()
         try:
             async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS):
-                while follower in self._follower_names():
+                while follower in self.follower_names():
                     if self.problem_message:
                         raise self._build_replacement_error(follower)
                     await asyncio.sleep(limits.FOLLOWER_REJOIN_DELAY_SECONDS / 20)
@@ -125,7 +125,7 @@ class FollowerReplacer:
             ) from None
         finally:
             self._requested_replacement_by_follower.pop(follower, None)
-        return next(iter(self._follower_names() - before), "")
+        return next(iter(self.follower_names() - before), "")
 
     def _build_replacement_error(self, follower: str) -> Unreachable:
         """Return the `Unreachable` error that says why this follower cannot be replaced."""
@@ -134,7 +134,8 @@ class FollowerReplacer:
             return Unreachable(what, _NO_SPARE_FOLLOWER_MESSAGE, f"{_NO_SPARE_FOLLOWER_ADVICE}.")
         return Unreachable(what, self.problem_message)
 
-    def _follower_names(self) -> set[str]:
+    def follower_names(self) -> set[str]:
+        """Return the names of the members, or raise `NotPrimary`."""
         leader = self._replicator.state_machine.leader
         if leader is None or self._replicator.state_machine.phase is PrimaryPhase.OVER:
             raise NotPrimary(
@@ -142,12 +143,15 @@ class FollowerReplacer:
             )
         return {one.follower for one in leader.members.all_members}
 
+    async def report_membership(self, leader: Leader) -> None:
+        """Tell the registry the membership, unless it knows it."""
+        if self._membership_known_to_registry != (members := leader.members):
+            await self._registry_client.record_raft_membership(leader.database_id, members)
+            self._membership_known_to_registry = members
+
     async def _replace_follower_if_needed(self, leader: Leader) -> None:
         try:
-            if self._membership_known_to_registry != leader.members:
-                members = leader.members
-                await self._registry_client.record_raft_membership(leader.database_id, members)
-                self._membership_known_to_registry = members
+            await self.report_membership(leader)
             outgoing, now = self._member_to_replace(leader), boottime()
             if outgoing is None and leader.pending_member_replacement is not None:
                 former, newcomer = leader.pending_member_replacement

@@ -24,6 +24,7 @@ from raylite.actors.features.files.imports import PrimaryImportExportHandler
 from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.vectors.indexing import VectorIndexScheduler
 from raylite.actors.hosting import SharedProcessResources
+from raylite.actors.platform import operations
 from raylite.actors.platform.machine import boottime, token_hex, wall_seconds, wall_us
 from raylite.actors.platform.shutdown import RunOnceShutdown
 from raylite.actors.ports.actors import RegistryMethodsForActors
@@ -71,6 +72,8 @@ from raylite.policies.errors import (
 )
 from raylite.policies.features.calls import Call
 from raylite.policies.features.transfer import TransferRequest
+from raylite.policies.jurisdictions import id_suffix_of, with_id_suffix
+from raylite.policies.placement.location import check_regions_allowed
 from raylite.policies.query import Answer, Failure, LongPollOptions, Query, SpeculativeQuery
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
@@ -137,6 +140,7 @@ class Primary(ActorService):
             primary_directory=lambda database_id: self.data_subdirectory(
                 primary_or_replica_directory(database_id, "primary")
             ),
+            size_bytes=self._database_bytes,
             spawn=self.spawn,
         )
         self.spawn(self._start())
@@ -278,8 +282,15 @@ class Primary(ActorService):
             self.idle_timer.idle_seconds,
             self.query_responder.overall_query_statistics,
         )
-        size = self._database_file.engine.last_known_database_bytes if self._database_file else 0
-        return msgspec.structs.replace(found, database_bytes=size, under_way=len(self.queries_in_progress()))
+        return msgspec.structs.replace(
+            found,
+            database_bytes=self._database_bytes(),
+            under_way=len(self.queries_in_progress()),
+            progress=operations.describe(self.config.database_id),
+        )
+
+    def _database_bytes(self) -> int:
+        return self._database_file.engine.last_known_database_bytes if self._database_file else 0
 
     async def _run_query_when_database_open(
         self, query: Query, caller: Connection | None = None
@@ -331,7 +342,18 @@ class Primary(ActorService):
         await self._startup_gate.wait_until_primary_is_open()
         if self._follower_replacer is None:
             raise NotPrimary(self.config.database, 0)
+        if other and self.config.allowed_regions:
+            if follower not in self._follower_replacer.follower_names():
+                return ""
+            region = (await self.environment.actor_client.endpoint(other)).region
+            check_regions_allowed(self.config.database, (region,), self.config.allowed_regions)
         return await self._follower_replacer.replace(follower, other)
+
+    async def report_membership(self) -> None:
+        """Have the registry record the current followers now, so that the next primary finds them at once."""
+        if self._follower_replacer is None or (leader := self._leader_state()) is None:
+            raise NotPrimary(self.config.database, 0)
+        await self._follower_replacer.report_membership(leader)
 
     async def current_follower_names(self) -> tuple[str, ...]:
         """Return the names of the followers, or () if the primary has no lease or the membership is changing.
@@ -403,10 +425,6 @@ class Primary(ActorService):
         """Return the oldest and the newest state that time travel can read."""
         return await self.time_travel.require_matching_database_id(database_id).restorable_range()
 
-    async def download_past_state(self, database_id: str, bookmark: str) -> None:
-        """Load the database's past state at a bookmark into this node's cache, for a time-travel read or restore."""
-        await self.time_travel.require_matching_database_id(database_id).cache_past_state_file(bookmark)
-
     async def restore(self, database_id: str, bookmark: str) -> Restored:
         """Restore the database to its state at a bookmark, as one new log entry."""
         return await self.time_travel.require_matching_database_id(database_id).restore(bookmark)
@@ -416,7 +434,7 @@ class Primary(ActorService):
 
         Each call chooses a new id, because a repeated fork of the current state may start at another entry.
         """
-        fork_id = token_hex(16)
+        fork_id = with_id_suffix(token_hex(16), id_suffix_of(database_id))
         return fork_id, await self.time_travel.require_matching_database_id(database_id).fork(
             fork_id, bookmark
         )

@@ -4,27 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Callable, Coroutine
-from contextlib import closing
+from functools import partial
 from pathlib import Path
+from typing import Final
 
 from raylite.actors.cold.fork import fork_start_position
+from raylite.actors.cold.past import copy_live_database
 from raylite.actors.features.files.imports import take_snapshot
 from raylite.actors.features.files.transfers import SnapshotWithLogPosition
 from raylite.actors.platform import threads
+from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.opening import StartupRequestGate
 from raylite.actors.primary.restore_job import RestoreJob
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import Fork
-from raylite.policies.errors import Corrupt, DatabaseNotFound, Error, NotAllowed, NotPrimary
+from raylite.policies.errors import Corrupt, DatabaseNotFound, Error, NotAllowed, NotPrimary, Unreachable
 from raylite.policies.query import Query
 from raylite.policies.status import Restored, TimeSpan, Verified
+
+_SNAPSHOT_WAIT_SECONDS: Final = 1.0
+"""Time that a read of the past waits for the writer, which the reader's own transaction may hold."""
 
 
 class TimeTravel:
@@ -37,6 +43,7 @@ class TimeTravel:
         cold: Whether the system has cold storage.
         archive: Returns the archive, or None before the primary is open.
         primary_directory: Returns the directory that the primary of a database id would use on this node.
+        size_bytes: Returns the size of the live database.
         spawn: Starts a background task.
     """
 
@@ -49,11 +56,14 @@ class TimeTravel:
         cold: bool,
         archive: Callable[[], ArchiveManager | None],
         primary_directory: Callable[[str], Path],
+        size_bytes: Callable[[], int],
         spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._database_name, self._database_id, self._has_cold_storage = database, database_id, cold
         self._startup_gate, self._get_archive_manager = opening, archive
         self._get_primary_directory, self._spawn_task = primary_directory, spawn
+        self._get_size_bytes = size_bytes
+        self._live_copy_lock = asyncio.Lock()
 
     def require_matching_database_id(self, database_id: str) -> TimeTravel:
         """Check the database id and return `self`. Raise `DatabaseNotFound` if the id is another database's."""
@@ -69,8 +79,52 @@ class TimeTravel:
         Raises `BookmarkError` if that state is no longer kept, and `NotAllowed` if the query would write.
         """
         with self._startup_gate.track_as_query_in_flight(query.database, query.at):
-            goal = Bookmark.parse(query.at)
-            return await self._require_archive_manager().query_past_state(query, goal, cursor), goal
+            goal, deadline, archive = (
+                Bookmark.parse(query.at),
+                boottime() + query.seconds,
+                self._require_archive_manager(),
+            )
+            path = await self._rewind_live_copy(
+                goal, deadline
+            ) or await archive.get_time_travel_database_file(goal)
+            execution = await archive.query_past_state(query, path, deadline, cursor)
+            if isinstance(execution.error, Corrupt):  # the copy may have inherited a fault of the live file
+                await threads.run_in_thread(partial(path.unlink, missing_ok=True))
+                await archive.get_time_travel_database_file(goal)
+            return execution, goal
+
+    async def _rewind_live_copy(self, goal: Bookmark, deadline: float) -> Path | None:
+        """Return a cached file of a past state, built from a copy of the live file, or None if that does not work.
+
+        The work outlasts a query's timeout, so that a retry finds the file.
+        """
+        if self._get_size_bytes() < limits.MIN_BYTES_TO_REWIND_LIVE_COPY:
+            return None
+        archive = self._require_archive_manager()
+        cache = await threads.run_in_thread(archive.open_past_cache)
+        if path := await threads.run_in_thread(cache.find, self._database_id, goal):
+            return path
+        async with self._live_copy_lock, archive.temporary_folder() as folder:
+            if path := await threads.run_in_thread(cache.find, self._database_id, goal):
+                return path
+            if boottime() >= deadline:
+                raise Unreachable(
+                    f"database {self._database_name!r}", "the query timed out behind other reads of the past"
+                )
+            try:
+                await threads.run_in_thread(cache.make_room, self._get_size_bytes())
+                taken = await take_snapshot(
+                    self._startup_gate, self._database_id, str(goal), _SNAPSHOT_WAIT_SECONDS
+                )
+                copy = await threads.run_in_thread(
+                    copy_live_database, taken.snapshot, folder, self._database_id
+                )
+            except Error:
+                return None
+            await archive.rewind(copy, goal, taken.bookmark)
+            with contextlib.suppress(OSError):  # the cache may be on another disk
+                path = await threads.run_in_thread(cache.add, self._database_id, goal, copy)
+        return path
 
     async def bookmark_at_time(self, time_us: int) -> str:
         """Return the bookmark of the database's state at a Unix time in microseconds.
@@ -85,31 +139,28 @@ class TimeTravel:
         await self._startup_gate.wait_until_primary_is_open()
         return await self._require_archive_manager().restorable_range()
 
-    async def cache_past_state_file(self, bookmark: str) -> Path:
-        """Return a cached file with the database's state at a bookmark.
-
-        Raises `BookmarkError` if that state is no longer kept, `StorageFull`, and the errors of cold storage.
-        """
-        await self._startup_gate.wait_until_primary_is_open()
-        with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
-            return await self._require_archive_manager().get_time_travel_database_file(
-                Bookmark.parse(bookmark)
-            )
-
     async def restore(self, bookmark: str) -> Restored:
         """Restore the database to its state at a bookmark, as one new log entry.
 
         Raises the same errors as any other write.
         """
-        with closing(RestoreJob(await self.cache_past_state_file(bookmark), bookmark)) as job:
+        await self._startup_gate.wait_until_primary_is_open()
+        archive, goal = self._require_archive_manager(), Bookmark.parse(bookmark)
+        async with archive.temporary_folder() as folder, contextlib.AsyncExitStack() as stack:
+            with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
+                # The snapshot keeps the WAL from restarting, so most pages are downloaded before it is taken.
+                pages = await archive.rewind(folder / "pages", goal, None)
+                taken = await take_snapshot(self._startup_gate, self._database_id, bookmark)
+                stack.callback(taken.snapshot.close)
+                pages = await archive.rewind(folder / "pages", goal, taken.bookmark, pages)
+            job = RestoreJob(folder / "pages", pages, taken.snapshot, bookmark)
             _, position = await self._startup_gate.run(self._database_id, job)
-            return Restored(str(position), job.bookmark_before_restore)
+        return Restored(str(position), job.bookmark_before_restore)
 
     async def fork(self, fork_id: str, bookmark: str) -> Fork:
         """Create a fork's first snapshot in cold storage, at a bookmark or, for "", at the current state.
 
-        For the current state, the file is also cloned into the directory that the fork's primary would use on this
-        node.
+        The live file is also cloned into the directory that the fork's primary would use on this node.
 
         Raises:
             BookmarkError: That state is no longer kept.
@@ -120,28 +171,40 @@ class TimeTravel:
             taken = await take_snapshot(self._startup_gate, self._database_id, bookmark)
             goal = Bookmark.parse(bookmark) if bookmark else taken.bookmark
             try:
-                if goal.digest == taken.bookmark.digest:
-                    await self._clone_database_file_for_fork(fork_id, goal, taken.snapshot)
+                if (
+                    goal.digest == taken.bookmark.digest
+                    or self._get_size_bytes() >= limits.MIN_BYTES_TO_REWIND_LIVE_COPY
+                ):
+                    await self._clone_database_file_for_fork(fork_id, goal, taken)
             finally:
                 taken.snapshot.close()  # before cold storage is asked, which may take long
             time_us = await self._require_archive_manager().create_fork(fork_id, goal)
         return Fork(self._database_name, str(goal), time_us)
 
-    async def _clone_database_file_for_fork(self, fork_id: str, goal: Bookmark, snapshot: Snapshot) -> None:
+    async def _clone_database_file_for_fork(
+        self, fork_id: str, goal: Bookmark, taken: SnapshotWithLogPosition
+    ) -> None:
         """Clone the snapshot for the fork's primary, and remove the clone after a while if it is unused.
 
         A primary that finds no complete clone builds its file from cold storage.
         """
         primary_directory, base = self._get_primary_directory(fork_id), fork_start_position(fork_id, goal)
-        self._spawn_task(_remove_unused_fork_file_later(primary_directory))
+        archive = self._require_archive_manager()
         with contextlib.suppress(Error, OSError):
-            await threads.run_in_thread(
-                DatabaseFileGeneration.prepopulate_with_database_file,
-                primary_directory,
-                fork_id,
-                base,
-                snapshot.copy_byte_for_byte,
-            )
+            async with archive.temporary_folder() as folder:
+                copy = await threads.run_in_thread(
+                    copy_live_database, taken.snapshot, folder, self._database_id
+                )
+                if goal.digest != taken.bookmark.digest:
+                    await archive.rewind(copy, goal, taken.bookmark)
+                self._spawn_task(_remove_unused_fork_file_later(primary_directory))
+                await threads.run_in_thread(
+                    DatabaseFileGeneration.prepopulate_with_database_file,
+                    primary_directory,
+                    fork_id,
+                    base,
+                    partial(os.replace, copy),
+                )
 
     async def take_current_snapshot(self) -> SnapshotWithLogPosition:
         """Return a snapshot of the database's current state, once that state is committed. The caller closes it."""

@@ -16,10 +16,17 @@ from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unavailable
-from raylite.policies.placement.followers import followers_sharing_nodes, tolerated_node_losses
+from raylite.policies.placement.followers import (
+    assign_follower_actors_to_nodes,
+    choose_followers,
+    followers_sharing_nodes,
+    tolerated_node_losses,
+)
+from raylite.policies.placement.location import sites_in, survival
+from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
-from raylite.policies.status import SystemOverview
+from raylite.policies.status import Survival, SystemOverview
 from raylite.policies.system import REGISTRY_ACTOR_NAME, FollowerLocation
 
 MAX_DATABASES_PROBED_PER_OVERVIEW: Final = 100
@@ -55,6 +62,7 @@ class ClusterOverviewBuilder:
         self._follower_log_audit, self._connect_to_follower = audit, dial
         self._databases_to_probe: Sequence[DatabaseEntry] = ()
         self._database_count = 0
+        self._region_sets: Sequence[tuple[str, ...]] = ()
         self._has_reported_unverified_fault_tolerance = False
         self._cached_fault_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
 
@@ -91,6 +99,7 @@ class ClusterOverviewBuilder:
                     await catalogue.list_page("", MAX_DATABASES_PROBED_PER_OVERVIEW),
                     await catalogue.count_databases(),
                 )
+                self._region_sets = await catalogue.follower_region_sets()
         is_covered = (
             self._database_count <= len(self._databases_to_probe)
             or await self._wait_for_first_follower_log_audit()
@@ -118,10 +127,10 @@ class ClusterOverviewBuilder:
                 frozenset(one for one, ids in lost if ids is not None and entry.database_id not in ids)
             )
         holder_sets |= {names.intersection(responding) for names in audited}
-        if self._cached_fault_tolerance[0] != (holder_sets, present):
+        if self._cached_fault_tolerance[0] != (holder_sets, present, self._region_sets):
             self._cached_fault_tolerance = (
-                (holder_sets, present),
-                await asyncio.to_thread(_compute_fault_tolerance, holder_sets, present),
+                (holder_sets, present, self._region_sets),
+                await asyncio.to_thread(_compute_fault_tolerance, holder_sets, present, self._region_sets),
             )
         tolerated, is_crowded = self._cached_fault_tolerance[1]
         if not is_covered:
@@ -151,7 +160,25 @@ class ClusterOverviewBuilder:
             max(0, self._database_count - len(awake.entries_by_name)),
             is_crowded,
             awake.hosted_database_count,
+            survival_by_durability=await self._survival_by_durability(),
         )
+
+    async def _survival_by_durability(self) -> dict[str, Survival]:
+        """Return what a new database would survive, counting the followers that its creation would start."""
+        monitor = self._follower_node_monitor
+        available = await monitor.available_follower_locations(cached=True)
+        nodes = nodes_eligible_for_followers(await monitor.live_nodes(cached=True))
+        candidates: dict[str, Sequence[FollowerLocation]] = {"multi-region": available}
+        for region in sorted(await monitor.regions(cached=True)):
+            sites: Sequence[FollowerLocation] = sites_in(available, (region,))
+            if len(sites) < limits.FOLLOWERS:
+                sites = assign_follower_actors_to_nodes([one for one in nodes if one.region == region], {}, 0)
+            candidates[f"region in {region}"] = sites
+        chosen = {name: choose_followers("", sites, "", Regions()) for name, sites in candidates.items()}
+        return {
+            name: survival([site for site in sites if site.follower in chosen[name]])
+            for name, sites in candidates.items()
+        }
 
     async def _wait_for_first_follower_log_audit(self) -> bool:
         with contextlib.suppress(TimeoutError):
@@ -161,19 +188,28 @@ class ClusterOverviewBuilder:
 
 
 def _compute_fault_tolerance(
-    holder_sets: Collection[frozenset[str]], present: Sequence[FollowerLocation]
+    holder_sets: Collection[frozenset[str]],
+    present: Sequence[FollowerLocation],
+    region_sets: Sequence[tuple[str, ...]],
 ) -> tuple[int, bool]:
     """Return how many nodes may fail, and whether some database's followers could be spread over more nodes.
 
     Each of `holder_sets` names the followers that hold one database's log. `present` has the locations of
-    the followers on live nodes.
+    the followers on live nodes. Followers that all lie in one of `region_sets` are assumed to be confined to it.
     """
     tolerated = min(
         tolerated_node_losses([site for site in present if site.follower in names], limits.FOLLOWERS)
         for names in holder_sets
     )
     whole = (names for names in holder_sets if len(names) == limits.FOLLOWERS)
-    return tolerated, any(followers_sharing_nodes("", present, names, "", Regions()) for names in whole)
+    scopes = sorted((sites_in(present, regions) for regions in region_sets), key=len)
+
+    def candidates(names: frozenset[str]) -> Sequence[FollowerLocation]:
+        return next((sites for sites in scopes if names <= {site.follower for site in sites}), present)
+
+    return tolerated, any(
+        followers_sharing_nodes("", candidates(names), names, "", Regions()) for names in whole
+    )
 
 
 async def find_followers_holding_logs(

@@ -29,6 +29,7 @@ from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
 from raylite.actors.registry.lifecycle.hibernation import Hibernator
+from raylite.actors.registry.lifecycle.relocation import Relocator
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.overview import ClusterOverviewBuilder
@@ -54,6 +55,7 @@ from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
     Error,
+    InvalidName,
     NoQuorum,
     NotAllowed,
     StorageFull,
@@ -61,8 +63,11 @@ from raylite.policies.errors import (
     UnsupportedVersion,
 )
 from raylite.policies.hosting import HostActorLoadReport, PlacementMode
+from raylite.policies.jurisdictions import id_suffix_of, with_id_suffix
 from raylite.policies.names import checked_database_name
+from raylite.policies.placement import location
 from raylite.policies.placement.followers import choose_primary_region, followers_sharing_nodes
+from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.policies.quorum import Member, Members
 from raylite.policies.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
@@ -70,6 +75,7 @@ from raylite.policies.status import (
     ActorStatus,
     DatabaseFileCheck,
     DrainStatus,
+    LocationStatus,
     QueryInFlight,
     StatementTotals,
     SystemOverview,
@@ -181,7 +187,10 @@ class Registry:
         self._membership_repair = MembershipRepair(
             databases, cluster, bootstrapper, self._database_waker, self._hibernator, spawn
         )
-        moves = DatabaseMover(databases, reconciler, hosts, cluster)
+        moves = DatabaseMover(databases, reconciler, hosts, cluster, surveyor, settings.regions)
+        self._relocator = Relocator(
+            databases, moves, self._database_waker, bootstrapper, cluster, settings.regions, spawn
+        )
         self._placement_balancer = PlacementBalancer(
             databases, moves, cluster, surveyor, settings.config, spawn
         )
@@ -285,6 +294,7 @@ class Registry:
                 await self._catalogue.migrate()
                 await self._database_rebuilder.record_recovery_points()
                 await self._database_entry_store.load_awake_databases()
+                moving = await self._catalogue.moving_database_names()
                 break
             except NoQuorum:  # followers have gone since the takeover
                 await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
@@ -300,6 +310,8 @@ class Registry:
         self._is_catalogue_open, self._catalogue_open_error = True, None
         self._catalogue_open_attempted.set()
         self._periodic_checks.on_catalogue_open()
+        for name in moving:
+            self._relocator.schedule(name)
         for task in (
             self._route_publisher.run(),
             self._placement_balancer.run(),
@@ -323,6 +335,14 @@ class Registry:
             *filter(None, own),
             *self._follower_node_monitor.problem_messages,
             *self._actor_reconciler.problem_messages,
+            *self._relocator.problem_messages,
+            *(
+                f"the databases that must stay in {', '.join(regions)} have no usable node there"
+                for regions in sorted(
+                    {one.allowed_regions for one in self._awake_databases.entries_by_name.values()}
+                )
+                if not self._follower_node_monitor.has_node_in(regions)
+            ),
         )
 
     def _on_catalogue_write_in_doubt(self, name: str) -> None:
@@ -424,6 +444,7 @@ class Registry:
         fork: Fork | None = None,
         former: str = "",
         placement: str = "auto",
+        where: LocationRequest = ANYWHERE,
     ) -> DatabaseEntry:
         """Create a database, which its first query wakes. A fork is woken at once.
 
@@ -438,28 +459,39 @@ class Registry:
             fork: The origin of a fork.
             former: The id of the deleted database that this one restores.
             placement: A `PlacementMode`.
+            where: The durability and residency. A fork has those of its parent.
 
         Raises:
             DatabaseExists: The name is taken.
             InvalidName: The name, the hint or a region of `replication` is invalid.
+            NotAllowed: The residency cannot be met.
             Unreachable: Too few followers respond.
         """
         checked_database_name(name)
         mode = PlacementMode.parse(placement)
         await self.ready()
+        allowed, id_suffix = (where.allowed_regions, "") if database_id else where.resolve(self._settings)
+        location.check_regions_allowed(name, ReplicationSetting.parse(replication).regions, allowed)
         await self._follower_node_monitor.ensure_followers_in_regions(
-            (location_hint, *ReplicationSetting.parse(replication).regions)
+            (location_hint, *allowed, *ReplicationSetting.parse(replication).regions)
         )
         regions = await self._follower_node_monitor.regions(cached=True)
         if (location_hint or near) not in ("", *regions):  # its first node may have just joined
             regions = await self._follower_node_monitor.regions()
-        region = (
+        wish = (
             choose_primary_region(location_hint or None, near, regions, self._settings.regions) or regions[0]
         )
+        if not (regions := location.only_allowed(regions, allowed)):
+            raise NotAllowed(
+                f"restricting a database to regions without a usable node ({', '.join(allowed)})",
+                "Start a node there.",
+            )
+        region = self._settings.regions.nearest(wish, regions) or regions[0] if wish not in regions else wish
         replicas = ReplicationSetting.parse(replication).wanted_replica_regions(regions)
         entry = DatabaseEntry(
-            database_id or token_hex(16), name, None, region, replicas, replication, wall_us(), fork,
-            is_hibernating=True, placement_mode=mode.value, state=DatabaseState.CREATING,
+            database_id or with_id_suffix(token_hex(16), id_suffix), name, None, region, replicas, replication,
+            wall_us(), fork, is_hibernating=True, placement_mode=mode.value, state=DatabaseState.CREATING,
+            durability=where.durability or self._settings.config.durability, allowed_regions=allowed,
         )  # fmt: skip
         async with self._database_entry_store.lock_database_name(name):
             if await self._catalogue.find_by_name(name):  # before followers create logs for it
@@ -479,14 +511,34 @@ class Registry:
                 return await self.wake(name)
         return entry
 
+    async def create_fork(
+        self, name: str, parent_id: str, fork_id: str, fork: Fork, placement: str
+    ) -> DatabaseEntry:
+        """Record a fork that its parent's primary has written, and start it on the node that has its cloned file."""
+        parent, nodes = await self.lookup(parent_id), self._actor_reconciler.node_with_cloned_file
+        where, primary = LocationRequest(parent.durability, parent.allowed_regions), parent.route.primary
+        with contextlib.suppress(Error):
+            nodes[fork_id] = (
+                await self._cluster.actor_process_state(primary.host_actor or primary.actor)
+            ).node
+        try:
+            return await self.create(name, "", parent.region, "auto", fork_id, fork, "", placement, where)
+        finally:
+            nodes.pop(fork_id, None)
+
     async def get_or_create_database(
-        self, name: str, location_hint: str, near: str, placement: str = "auto"
+        self,
+        name: str,
+        location_hint: str,
+        near: str,
+        placement: str = "auto",
+        where: LocationRequest = ANYWHERE,
     ) -> DatabaseEntry:
         """Return a database's entry. First create the database, or finish its creation, if needed. Safe to repeat."""
         with contextlib.suppress(DatabaseNotFound):
             return await self.lookup(name)
         with contextlib.suppress(DatabaseExists):
-            return await self.create(name, location_hint, near, "auto", placement=placement)
+            return await self.create(name, location_hint, near, "auto", placement=placement, where=where)
         return await self.lookup(name)
 
     async def wake(self, name: str) -> DatabaseEntry:
@@ -527,6 +579,10 @@ class Registry:
         )
         async with self._database_entry_store.lock_database_name(name):
             entry = await self._database_entry_store.get(name, database_id)
+            location.check_regions_allowed(
+                name, ReplicationSetting.parse(replication).regions, entry.allowed_regions
+            )
+            replicas = location.only_allowed(replicas, entry.allowed_regions)
             changed = msgspec.structs.replace(entry, replication=replication, replica_regions=replicas)
             await self._database_entry_store.commit_entry(
                 changed.with_host_actor_assignments(entry.hosts_by_actor)
@@ -554,6 +610,50 @@ class Registry:
             )
         self._placement_balancer.schedule_placement_check(name)
         return entry
+
+    async def relocate(self, name: str, database_id: str, region: str, durability: str) -> None:
+        """Start to move a database to `region`, or to change its durability. "" keeps either. Safe to repeat.
+
+        Raises:
+            DatabaseNotFound: No database has this name, or its id is not `database_id`.
+            InvalidName: The region has no node.
+            NotAllowed: The database may not be stored in the region.
+        """
+        await self.ready()
+        if region:
+            allowed = (await self._database_entry_store.get(name, database_id)).allowed_regions
+            location.check_regions_allowed(name, (region,), allowed)
+            await self._follower_node_monitor.ensure_followers_in_regions((region,))
+            if region not in (regions := await self._follower_node_monitor.regions()):
+                raise InvalidName(
+                    region, f"the region has no usable node. The regions are {', '.join(regions)}"
+                )
+        async with self._database_entry_store.lock_database_name(name):
+            entry = await self._database_entry_store.get(name, database_id)
+            self._relocator.schedule(
+                name
+            )  # it waits for the lock, and so also sees a commit that is in doubt
+            await self._database_entry_store.commit_entry(
+                msgspec.structs.replace(
+                    entry,
+                    moving_to=region or entry.moving_to or entry.region,
+                    durability=durability or entry.durability,
+                )
+            )
+
+    async def location_status(self, name: str) -> tuple[DatabaseEntry, LocationStatus]:
+        """Return a database's entry, what its followers survive, and the progress of its move."""
+        entry = await self.lookup(name)
+        members = {one.follower for one in entry.members.current} if entry.members else ()
+        present = await self._follower_node_monitor.followers_on_live_nodes(cached=True)
+        survives = location.survival([site for site in present if site.follower in members])
+        is_one_machine = bool(self._settings.simulated_region_names)
+        return entry, LocationStatus(
+            survives,
+            location.jurisdiction_name(entry, self._settings),
+            *self._relocator.step_and_problem(entry.name),
+            "" if is_one_machine else location.too_few_nodes_warning(entry, survives),
+        )
 
     async def start_replica_in_region(self, name: str, region: str) -> None:
         """Start a database's replica in `region`, because a client session reads there for the first time.
@@ -608,10 +708,12 @@ class Registry:
             name = checked_database_name(new_name or former.name)
             if await self._catalogue.find_by_name(name):
                 raise DatabaseExists(name)
-            new_id, former_id = token_hex(16), former.tombstone.database_id
+            former_id = former.tombstone.database_id
+            new_id = with_id_suffix(token_hex(16), id_suffix_of(former_id))
+            where = LocationRequest.parse(former.durability, former.allowed_regions or None, None)
             fork = await self._cold_storage_remover.fork_deleted_database(former, new_id)
             return await self.create(
-                name, former.region, "", former.replication, new_id, fork, former_id, former.placement
+                name, former.region, "", former.replication, new_id, fork, former_id, former.placement, where
             )
 
     async def recover(self, name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
@@ -720,8 +822,13 @@ class Registry:
         """
         await self.ready()
         entry = await self._find_database(database_id)
+        if entry is None and id_suffix_of(database_id):  # it is deleted, and its regions are no longer known
+            return ""
         near = entry.region if entry else self.catalogue_primary.region
-        return await self._log_bootstrapper.choose_replacement_follower(database_id, near, beside, without)
+        within = await self._log_bootstrapper.follower_regions(entry) if entry else ()
+        return await self._log_bootstrapper.choose_replacement_follower(
+            database_id, near, beside, without, within
+        )
 
     async def record_raft_membership(self, database_id: str, members: Members) -> None:
         """Durably record which followers hold a database's log, after a Raft membership change."""
@@ -774,7 +881,9 @@ class Registry:
         Return the names of the new followers.
         """
         await self.ready()
-        return await self._follower_node_monitor.expand_followers_to_more_nodes()
+        return await self._follower_node_monitor.expand_followers_to_more_nodes(
+            await self._catalogue.follower_region_sets()
+        )
 
     async def find_followers_sharing_nodes(self) -> dict[str, tuple[str, ...]]:
         """Return, by database name, the followers to replace in order to spread the database over more nodes.
@@ -785,17 +894,26 @@ class Registry:
             REGISTRY_DATABASE_NAME: (
                 member_follower_names(self.catalogue_primary.members),
                 self.catalogue_primary.region,
+                tuple[str, ...](),
             )
         }
         known |= {
-            one.name: (member_follower_names(one.members), one.region) for one in await self.databases()
+            one.name: (
+                member_follower_names(one.members),
+                one.region,
+                await self._log_bootstrapper.follower_regions(one),
+            )
+            for one in await self.databases()
         }
         present, regions = await self._follower_node_monitor.followers_on_live_nodes(), self._settings.regions
 
         def find() -> dict[str, tuple[str, ...]]:
             found = (
-                (name, followers_sharing_nodes(name, present, names, near, regions))
-                for name, (names, near) in known.items()
+                (
+                    name,
+                    followers_sharing_nodes(name, location.sites_in(present, within), names, near, regions),
+                )
+                for name, (names, near, within) in known.items()
             )
             return {name: followers for name, followers in found if followers}
 

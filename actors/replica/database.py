@@ -172,7 +172,7 @@ class ReplicaDatabase:
         settings, before = self._settings, generation.applied_position
         if settings.cold:
             try:
-                archive = open_archive(settings.cold, settings.system_id, self._database_id)
+                archive = open_archive(settings, self._database_id)
                 generation = catch_up(archive, generation)
             except StorageFull:
                 raise
@@ -190,9 +190,7 @@ class ReplicaDatabase:
         settings, reason = self._settings, "cold storage holds a different history of this database"
         generation = DatabaseFileGeneration.create_empty(directory, self._database_id, reason)
         try:
-            return catch_up_file_to_entry(
-                open_archive(settings.cold, settings.system_id, self._database_id), generation, base
-            )
+            return catch_up_file_to_entry(open_archive(settings, self._database_id), generation, base)
         except StorageFull:
             raise
         except Error:

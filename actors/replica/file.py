@@ -28,8 +28,6 @@ from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, decode_pag
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.in_process import PositionFileWriter
-from raylite.actors.replica.wal_appender import AppendedFrames, WalAppender, WalPosition
-from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
@@ -41,7 +39,9 @@ from raylite.actors.storage.files import (
     translate_disk_full,
 )
 from raylite.actors.storage.generation import DatabaseFileGeneration
+from raylite.actors.storage.wal_appender import AppendedFrames, WalAppender, WalPosition
 from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, write_page_into_frame_buffer
+from raylite.actors.storage.wal_index import WalIndex
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, StorageFull

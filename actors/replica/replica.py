@@ -20,7 +20,7 @@ from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.transfers import ExportRequestHandler, SnapshotWithLogPosition
 from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.hosting import SharedProcessResources
-from raylite.actors.platform import threads
+from raylite.actors.platform import operations, threads
 from raylite.actors.platform.machine import boottime, wall_seconds
 from raylite.actors.platform.shutdown import RunOnceShutdown
 from raylite.actors.ports.cluster import ActorEnvironment
@@ -445,6 +445,7 @@ class Replica(ActorService):
             problems=problems, idle_seconds=self.idle_timer.idle_seconds,
             work=self.query_responder.overall_query_statistics,
             under_way=len(self.queries_in_progress()), confirm_lag_ms=self._visible_position.lag_ms,
+            progress=operations.describe(self.config.database_id),
         )  # fmt: skip
 
 
@@ -511,6 +512,4 @@ class ReplicaTimeTravelReader:
 
     def _get_or_restore_file(self, goal: Bookmark) -> Path:
         settings = self._settings
-        return self._restored_file_cache.get_or_restore_file(
-            open_archive(settings.cold, settings.system_id, self._database_id), goal
-        )
+        return self._restored_file_cache.get_or_restore_file(open_archive(settings, self._database_id), goal)

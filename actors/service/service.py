@@ -74,7 +74,8 @@ class ActorService:
         self.name, self.region, self.settings, self.environment = name, region, settings, environment
         self.runs_in_host_actor, self.is_fenced = host is not None, False
         self.query_responder = QueryResponder(name, region, primary=primary)
-        self.identity = Identity(name, region, settings.connection_auth_key)
+        compresses = settings.config.wan_compression == "on" and not settings.simulated_region_names
+        self.identity = Identity(name, region, settings.connection_auth_key, compresses=compresses)
         self.simulated_region_delay = simulated_region_delay(settings)
         environment.start_logging_to_file(self.data_subdirectory("logs"), name)
         self._local_identity_and_handlers = LocalActorConnectionContext(

@@ -50,7 +50,7 @@ class CommitNotifier:
         self.started_commit_count += 1
         return False
 
-    def on_wal_commit(self, _connection: apsw.Connection, _database: str, frames: int) -> int:
+    def on_wal_commit(self, _connection: apsw.Connection | None, _database: str, frames: int) -> int:
         """Record the WAL's frame count after a commit. This is SQLite's WAL hook."""
         self._pending_commit_frame_count = frames
         return apsw.SQLITE_OK

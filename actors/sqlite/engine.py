@@ -594,6 +594,26 @@ class Engine:
             raise translate_error(caught, self.path) from caught
         self._commit_notifier.deliver_pending_commit()
 
+    def commit_directly_to_wal(self, append: Callable[[Callable[[], object]], int]) -> None:
+        """Pass a commit to `on_commit` that `append` writes to the WAL without this connection.
+
+        `append` calls its argument before the commit becomes visible, and returns the WAL's new frame count.
+        """
+        commits = self._commit_notifier
+        if commits.has_undelivered_commit:
+            raise self.undelivered_commit_error()
+        try:
+            commits.on_wal_commit(None, "main", append(commits.on_commit_start))
+        except apsw.Error as error:
+            raise translate_error(error, self.path) from error
+        finally:
+            commits.deliver_pending_commit()
+        self._point_statement_detector.is_schema_version_current = False
+        with contextlib.suppress(*QUERY_ERRORS):  # the commit stands, and the next query meets the same error
+            self.internal_sql_runner.reload_schema_if_changed()
+        for extension in self._extensions:
+            extension.on_database_opened()
+
     # State and maintenance
 
     @property

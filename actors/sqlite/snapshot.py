@@ -15,6 +15,7 @@ from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import translate_error
+from raylite.actors.storage.files import require_free_space
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -36,6 +37,7 @@ class Snapshot:
     Attributes:
         size_bytes: The size of the database in bytes.
         is_open: Whether the snapshot still holds its state.
+        wal_position: On a primary, the WAL's salts and frame count in that state.
     """
 
     def __init__(
@@ -53,7 +55,7 @@ class Snapshot:
             wal_bytes: Returns the current size of the WAL.
             most_wal_bytes: The size of the WAL at which a copy is aborted.
         """
-        self.is_open = False
+        self.is_open, self.wal_position = False, (b"", 0)
         self._database_path, self._first_page_content, self._get_wal_bytes = database, first_page, wal_bytes
         self._max_wal_bytes = most_wal_bytes
         self._connection_lock = threading.Lock()  # never waited for
@@ -85,13 +87,13 @@ class Snapshot:
         self._copy_pages_and_close(target, on_progress)
         _write_at_offset(target, _HEADER_READ_WRITE_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_FORMAT_VERSIONS)
 
-    def copy_byte_for_byte(self, target: Path) -> None:
+    def copy_byte_for_byte(self, target: Path, on_progress: Callable[[int], None] = lambda _: None) -> None:
         """Copy the database to `target` byte for byte, and close the snapshot. This blocks.
 
         It raises the same errors as `copy_to_file_and_close`.
         """
         assert self._first_page_content is not None, "a snapshot to be cloned is taken with page 1"
-        self._copy_pages_and_close(target, lambda _: None)
+        self._copy_pages_and_close(target, on_progress)
         _write_at_offset(target, 0, self._first_page_content)
 
     def _copy_pages_and_close(self, target: Path, on_progress: Callable[[int], None]) -> None:
@@ -116,6 +118,8 @@ class Snapshot:
         try:
             if not self.is_open:
                 raise closed
+            with translate_temp_file_os_errors(target):
+                require_free_space(target.parent, self.size_bytes)
             _back_up_to_file(self._connection, target, check_progress)
         except apsw.Error as error:
             raise translate_error(error, str(target)) from error

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raylite.actors.cold import marker
+from raylite.actors.cold import encryption, keys, marker, names
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
+from raylite.actors.cold.store import Store
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.errors import NotAllowed
+from raylite.policies.jurisdictions import NO_JURISDICTIONS, parse_jurisdictions
 from raylite.policies.system import SystemRecord
 
 COLD_STORAGE_OFF = "off"
 """The address that turns cold storage off."""
 
 
-def claim_cold_storage(directory: DataDirectory, record: SystemRecord, given: str) -> str:
+def claim_cold_storage(
+    directory: DataDirectory, record: SystemRecord, given: str, jurisdictions: str = NO_JURISDICTIONS
+) -> str:
     """Choose the address of cold storage, save it in the data directory, and return it ("" if it is off).
 
     A store that is used for the first time gets a marker that names this raylite system as its owner.
     `given` is a folder that every node sees, an `s3://`, `gs://` or `az://` URL, "off", or "" for the
-    default. The store's errors propagate.
+    default. The stores in the setting `jurisdictions` get markers too. The stores' errors propagate.
 
     Raises:
         ParameterError: The address is invalid.
@@ -35,10 +39,58 @@ def claim_cold_storage(directory: DataDirectory, record: SystemRecord, given: st
             "Copy the cold storage too, and pass the new path or URL with --cold. Pass the original's cold storage "
             "only if the original system will never run again. See docs/operations/recovery.md.",
         )
-    if address != directory.read_cold_storage_address() and address != COLD_STORAGE_OFF:
-        marker.claim_store(open_store(address), OwnerMarker(record.system_id, record.registry_id))
+    if jurisdictions != NO_JURISDICTIONS and not given and directory.was_copied_since_last_start:
+        raise NotAllowed(
+            "starting a copied data directory with the cold storage of the original's jurisdictions",
+            "Copy each store, and pass the new locations with --cold and --jurisdiction.",
+        )
+    if address != COLD_STORAGE_OFF:
+        has_moved = address != directory.read_cold_storage_address()
+        is_recovering = record.rebuilt is not None and directory.read_initial_registry_followers() is None
+        if has_moved:
+            _claim_store(open_store(address), record, "")
+        if has_moved or is_recovering or jurisdictions != directory.read_config().jurisdictions:
+            _claim_jurisdiction_stores(open_store(address), record, jurisdictions)
     directory.set_cold_storage_address(address)
     return "" if address == COLD_STORAGE_OFF else address
+
+
+def _claim_store(store: Store, record: SystemRecord, jurisdiction: str) -> None:
+    if (owner := marker.find_store_owner(store)) is None:
+        if store.list(names.OPERATOR_KEYS_FOLDER) and store.list(names.DATABASES_FOLDER):
+            raise NotAllowed(
+                f"using the unfinished copy {store.path_or_url}", "Run `raylite cold copy` again."
+            )
+        owner = OwnerMarker(
+            record.system_id, record.registry_id, bool(keys.load_operator_keys()), jurisdiction
+        )
+        if owner.is_encrypted:
+            keys.accept_newest_operator_key(store)
+        marker.claim_store(store, owner)
+    marker.check_jurisdiction(store, owner, jurisdiction)
+    encryption.check_key(store, owner)
+    if jurisdiction:
+        marker.take_over_store(store, OwnerMarker(record.system_id, record.registry_id), record.predecessor)
+    marker.check_store_owner(store, record.system_id)
+
+
+def _claim_jurisdiction_stores(main: Store, record: SystemRecord, setting: str) -> None:
+    """Claim each jurisdiction's store, and record its name in the system's own store.
+
+    Without that record, a recovery with a forgotten or mistyped location would rebuild databases as empty.
+    """
+    recorded = {one.name.rpartition("/")[2] for one in main.list(names.JURISDICTIONS_FOLDER)}
+    stores = {one.name: open_store(one.cold) for one in parse_jurisdictions(setting)}
+    for name in sorted(recorded):
+        if name not in stores or marker.find_store_owner(stores[name]) is None:
+            raise NotAllowed(
+                f"starting without the existing cold storage of the jurisdiction {name!r}",
+                f"Pass --jurisdiction {name}=REGIONS@LOCATION with that store or a copy. If its databases are gone "
+                f"for good, delete the object {main.path_or_url}/{names.JURISDICTIONS_FOLDER}/{name}.",
+            )
+    for name, store in stores.items():
+        _claim_store(store, record, name)
+        main.put(f"{names.JURISDICTIONS_FOLDER}/{name}", b"")
 
 
 def check_cold_storage_unclaimed(address: str) -> None:

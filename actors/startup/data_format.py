@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from raylite.actors.cold import marker
+from raylite.actors.cold import encryption, marker
 from raylite.actors.cold.folder_store import open_existing_store
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
@@ -15,7 +15,7 @@ from raylite.policies.query import Failure, error_from_failure
 from raylite.policies.quorum import majority
 
 
-def check_stored_format_versions(path: Path, cold: str = "") -> None:
+def check_stored_format_versions(path: Path, cold: str = "", *, needs_key: bool = True) -> None:
     """Raise `UnsupportedVersion` if this release cannot read the data directory's or cold storage's format.
 
     Nothing is changed. Other faults are ignored here and left to startup, which can continue without cold
@@ -24,14 +24,19 @@ def check_stored_format_versions(path: Path, cold: str = "") -> None:
     Args:
         path: The data directory. It need not exist.
         cold: The address of cold storage, or "" for the stored or default address.
+        needs_key: Whether to raise `NotAllowed` if this node's encryption key does not fit the store.
     """
     directory = DataDirectory(path)
     directory.check_format_version()
+    store, owner = None, None
     with suppress(Corrupt, NotAllowed, ParameterError, Unavailable):
         address = cold or directory.read_cold_storage_address() or str(path / "cold")
         store = open_existing_store(address, limits.ACTOR_CALL_TIMEOUT_SECONDS)
         if store is not None:
-            marker.find_store_owner(store)
+            owner = marker.find_store_owner(store)
+    if needs_key and store and owner:
+        with suppress(Unavailable):
+            encryption.check_key(store, owner)
 
 
 def check_followers_support_format(answers: Iterable[object]) -> None:

@@ -24,7 +24,12 @@ from typing import Final, Self
 
 import msgspec
 
-from raylite.actors.core.chunk import decode_pages, encoded_idempotency_records, parse_chunk_metadata
+from raylite.actors.core.chunk import (
+    consecutive_page_runs,
+    decode_pages,
+    encoded_idempotency_records,
+    parse_chunk_metadata,
+)
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.directory import (
     DATABASE_FILE_NAME,
@@ -339,7 +344,7 @@ class DatabaseFileReplay:
                 if self.last_replayed_log_position == self.target_position
                 else f"the entry has a page size of {header.page_size} instead of {PAGE_SIZE}",
             )
-        for number, content in zip(pages.page_numbers, pages.contents, strict=True):
+        for number, content in consecutive_page_runs(pages):
             write_all(
                 self._fd, content, (number - 1) * PAGE_SIZE, str(self._database_file_generation.database_path)
             )

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raylite.actors.core.messages import ReplicationMessage
+from raylite.actors.stream.compression import FrameDecompressor
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.calls import Call, FunctionCallFailure
 from raylite.policies.features.transfer import (
@@ -53,6 +54,8 @@ PING: Final = 4
 PONG: Final = 5
 GOAWAY: Final = 6
 """The last frame of a stopping actor. Requests numbered above the frame's number have not run and never will."""
+COMPRESSED: Final = 7
+"""A block of the zstd stream that carries frames between regions."""
 HANDSHAKE_HELLO: Final = 16
 HANDSHAKE_WELCOME: Final = 17
 HANDSHAKE_AUTH_PROOF: Final = 18
@@ -85,12 +88,20 @@ class FrameParser:
 
     It buffers only the bytes that were fed and not yet returned. A length outside 9 to `limit` bytes raises
     `ProtocolViolation` as soon as its four bytes have arrived, so no memory is allocated for such a frame.
+    Once `accepts_compressed` is set, it returns the frames inside COMPRESSED frames.
     """
 
-    __slots__ = ("_parse_offset", "_received_bytes", "max_frame_bytes")
+    __slots__ = (
+        "_decompression",
+        "_parse_offset",
+        "_received_bytes",
+        "accepts_compressed",
+        "max_frame_bytes",
+    )
 
     def __init__(self, limit: int) -> None:
-        self.max_frame_bytes = limit
+        self.max_frame_bytes, self.accepts_compressed = limit, False
+        self._decompression: tuple[FrameDecompressor, FrameParser] | None = None
         self._received_bytes: bytes | bytearray = b""
         self._parse_offset = 0
 
@@ -111,6 +122,23 @@ class FrameParser:
 
         Raises `ProtocolViolation` if the frame's declared length is too small or exceeds `max_frame_bytes`.
         """
+        while True:
+            if self._decompression is not None and (frame := self._decompression[1].next_frame()) is not None:
+                return frame
+            frame = self._split_next_frame()
+            if frame is None or frame.kind != COMPRESSED or not self.accepts_compressed:
+                return frame
+            self._decompression = self._decompression or (
+                FrameDecompressor(),
+                FrameParser(self.max_frame_bytes),
+            )
+            decompressor, inner_frames = self._decompression
+            try:
+                inner_frames.feed(decompressor.decompress(frame.payload))
+            except ValueError as error:
+                raise ProtocolViolation(f"invalid compressed frame: {error}") from error
+
+    def _split_next_frame(self) -> Frame | None:
         data, at = self._received_bytes, self._parse_offset
         available = len(data) - at
         if available < _FRAME_LENGTH_FIELD_BYTES:

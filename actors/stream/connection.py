@@ -25,6 +25,7 @@ import msgspec
 
 from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.stream.codec import (
+    COMPRESSED,
     EMPTY_REPLY_FRAME_KIND,
     FRAME_HEADER_STRUCT,
     GOAWAY,
@@ -39,6 +40,7 @@ from raylite.actors.stream.codec import (
     append_message_frame,
     decode_wire_message,
 )
+from raylite.actors.stream.compression import FrameCompressor
 from raylite.actors.stream.handshake import ACTOR_STOPPED_REASON, Peer
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, NoReply, OutcomeUnknown, Overloaded, Unreachable
@@ -130,7 +132,9 @@ class SendBuffer:
         transport: asyncio.Transport,
         write_batcher: WriteBatcher,
         delay: float = 0.0,
+        compressor: FrameCompressor | None = None,
     ) -> None:
+        self._compressor = compressor
         self.is_writing_paused = False
         self.last_sent_request_number = 0
         self._loop, self._transport, self._write_batcher, self._simulated_delay_seconds = (
@@ -198,7 +202,7 @@ class SendBuffer:
         else:
             self.last_sent_request_number = self._last_queued_request_number
             try:
-                self._transport.write(data)
+                self._transport.write(self._compressed(data) if self._compressor else data)
             except RuntimeError:  # uvloop raises this on a closed transport, and `connection_lost` follows
                 return
 
@@ -219,6 +223,14 @@ class SendBuffer:
         if self._simulated_delay_timer is not None:
             self._simulated_delay_timer.cancel()
 
+    def _compressed(self, frames: bytearray) -> bytearray:
+        if self._compressor is None or not self._compressor.should_compress(len(frames)):
+            return frames
+        compressed = bytearray()
+        for block in self._compressor.compress(frames):
+            append_frame(compressed, COMPRESSED, 0, block)
+        return compressed
+
     def _start_simulated_delay_timer(self) -> None:
         if self._simulated_delay_timer is None:
             self._simulated_delay_timer = self._loop.call_at(
@@ -231,7 +243,7 @@ class SendBuffer:
         while self._writes_in_simulated_delay and self._writes_in_simulated_delay[0][0] <= now:
             _, self.last_sent_request_number, data = self._writes_in_simulated_delay.popleft()
             self.bytes_in_simulated_delay -= len(data)
-            self._transport.write(data)
+            self._transport.write(self._compressed(data))
         if self._writes_in_simulated_delay:
             self._start_simulated_delay_timer()
 
@@ -275,7 +287,7 @@ class Connection(asyncio.Protocol):
     def __init__(
         self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, handler: RequestHandler,
         on_crash: UnexpectedErrorCallback,
-        *, write_batcher: WriteBatcher, delay: float = 0.0,
+        *, write_batcher: WriteBatcher, delay: float = 0.0, compressor: FrameCompressor | None = None,
     ) -> None:  # fmt: skip
         self.peer, self.unanswered_incoming_count, self.waits_for_peer_close = peer, 0, False
         loop = self._loop = asyncio.get_running_loop()
@@ -287,7 +299,7 @@ class Connection(asyncio.Protocol):
         )
         self._write_batcher, self._send_buffer = (
             write_batcher,
-            SendBuffer(loop, transport, write_batcher, delay),
+            SendBuffer(loop, transport, write_batcher, delay, compressor),
         )
         self._last_outgoing_request_number = self._last_handled_request_number = 0
         self._reply_waiters_by_request_number: dict[int, _ReplyCallbackOrFuture] = {}

@@ -37,6 +37,7 @@ from raylite.actors.stream.codec import (
 from raylite.policies.errors import Error, Unauthorized, Unreachable
 from raylite.policies.versions import PROTOCOL
 
+CLIENT_NAME_PREFIX = "driver:"
 _MAGIC: Final = int.from_bytes(b"raylite", "big")
 _MAGIC_AND_PROTOCOL_VERSION: Final = _MAGIC << 8 | PROTOCOL
 _MAC_BYTES: Final = 32
@@ -68,12 +69,14 @@ class Identity:
     """The name, region and key with which an actor authenticates itself in a handshake.
 
     `auth_key` comes from `derive_auth_key`. `process_id` is a random id that changes whenever the process restarts.
+    `compresses` says whether the actor compresses what it sends to actors in other regions.
     """
 
     actor_name: str
     region: str
     auth_key: bytes = field(repr=False)
     process_id: str = field(default_factory=new_process_id)
+    compresses: bool = False
 
 
 class Peer(msgspec.Struct, frozen=True):

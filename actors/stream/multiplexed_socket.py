@@ -17,6 +17,7 @@ from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.stream import channel_codec as wire
 from raylite.actors.stream.channel import MultiplexedChannel
 from raylite.actors.stream.codec import PING, PONG, FrameParser, ProtocolViolation
+from raylite.actors.stream.compression import FrameCompressor
 from raylite.actors.stream.connection import BytesLike, Connection, SendBuffer, WriteBatcher
 from raylite.actors.stream.group import LocalActorConnectionContext
 from raylite.actors.stream.handshake import Peer
@@ -56,7 +57,7 @@ class MultiplexedSocket(asyncio.Protocol):
 
     def __init__(
         self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, *,
-        write_batcher: WriteBatcher, delay: float = 0.0,
+        write_batcher: WriteBatcher, delay: float = 0.0, compressor: FrameCompressor | None = None,
         find: FindLocalActorByName | None = None,
     ) -> None:  # fmt: skip
         self.peer = peer
@@ -68,7 +69,7 @@ class MultiplexedSocket(asyncio.Protocol):
             find,
         )
         frames.max_frame_bytes = wire.MAX_CHANNEL_FRAME_BYTES
-        self._send_buffer = SendBuffer(loop, transport, write_batcher, delay)
+        self._send_buffer = SendBuffer(loop, transport, write_batcher, delay, compressor)
         self._channels: dict[int, MultiplexedChannel] = {}
         self._channel_open_futures: dict[int, asyncio.Future[str]] = {}
         self._channels_with_unsent_data: OrderedDict[int, MultiplexedChannel] = OrderedDict()

@@ -20,9 +20,11 @@ from typing import Any, Generic, TypeVar, cast
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import describe_exception
 from raylite.actors.stream.codec import Frame, FrameParser, ProtocolViolation, WireMessage
+from raylite.actors.stream.compression import FrameCompressor
 from raylite.actors.stream.connection import Connection, RequestHandler, UnexpectedErrorCallback, WriteBatcher
 from raylite.actors.stream.group import ConnectionGroup, LocalActorConnectionContext
 from raylite.actors.stream.handshake import (
+    CLIENT_NAME_PREFIX,
     ClientHandshake,
     Endpoint,
     HandshakeRefused,
@@ -70,7 +72,7 @@ def report_crash_to_event_loop(error: BaseException) -> None:
 class _ConnectionFactory:
     """Turns a socket that has completed its handshake into a `Connection` or a `MultiplexedSocket`."""
 
-    local_region: str
+    identity: Identity
     simulated_region_delay: RegionDelayFunction | None
     write_batcher: WriteBatcher
 
@@ -94,9 +96,11 @@ class _ConnectionFactory:
             local_actor.on_crash,
             write_batcher=self.write_batcher,
             delay=self._simulated_delay_seconds(peer),
+            compressor=self._compressor_for(peer),
         )
         frames.max_frame_bytes = limits.MAX_FRAME_BYTES
         local_actor.connections.add(connection)
+        frames.accepts_compressed = True
         set_dead_peer_timeout(transport.get_extra_info("socket"))
         transport.set_protocol(connection)
         return connection
@@ -115,17 +119,25 @@ class _ConnectionFactory:
             peer,
             write_batcher=self.write_batcher,
             delay=self._simulated_delay_seconds(peer),
+            compressor=self._compressor_for(peer),
             find=find,
         )
+        frames.accepts_compressed = True
         set_dead_peer_timeout(transport.get_extra_info("socket"))
         transport.set_protocol(shared_socket)
         return shared_socket
+
+    def _compressor_for(self, peer: Peer) -> FrameCompressor | None:
+        is_distant_actor = peer.region != self.identity.region and not peer.actor_name.startswith(
+            CLIENT_NAME_PREFIX
+        )
+        return FrameCompressor() if self.identity.compresses and is_distant_actor else None
 
     def _simulated_delay_seconds(self, peer: Peer) -> float:
         return (
             0.0
             if self.simulated_region_delay is None
-            else self.simulated_region_delay(self.local_region, peer.region)
+            else self.simulated_region_delay(self.identity.region, peer.region)
         )
 
 
@@ -180,7 +192,7 @@ class Server:
         )
         server = cls(
             local_actor,
-            _ConnectionFactory(identity.region, distance, write_batcher or WriteBatcher(loop)),
+            _ConnectionFactory(identity, distance, write_batcher or WriteBatcher(loop)),
             find_guest,
         )
         if ports is None:
@@ -408,7 +420,7 @@ async def connect(
     responds at the address, another actor listens there, or the peer uses another protocol version.
     """
     factory = _ConnectionFactory(
-        identity.region, distance, write_batcher or WriteBatcher(asyncio.get_running_loop())
+        identity, distance, write_batcher or WriteBatcher(asyncio.get_running_loop())
     )
     local_actor = LocalActorConnectionContext(identity, handler, on_crash, connections or ConnectionGroup())
     return await _dial(
@@ -432,9 +444,7 @@ async def connect_multiplexed_socket(
 
     Raises `Unauthorized` if the peer has another key, and `Unreachable` for the other failures of `connect`.
     """
-    opened = partial(
-        _ConnectionFactory(identity.region, distance, write_batcher).create_multiplexed_socket, None
-    )
+    opened = partial(_ConnectionFactory(identity, distance, write_batcher).create_multiplexed_socket, None)
     handshake = ClientHandshake(identity, endpoint, is_multiplexed=True)
     return await _dial(handshake, endpoint, opened, tls, limits.CONNECT_TIMEOUT_SECONDS)
 

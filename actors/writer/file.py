@@ -11,14 +11,13 @@ import os
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-import apsw
 import msgspec
 
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.idempotency import encode_idempotency_records
-from raylite.actors.platform import machine
+from raylite.actors.platform import machine, operations
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.memory import MemoryBudget
@@ -27,6 +26,7 @@ from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_file_integrity_and_digest
 from raylite.actors.storage.generation import DatabaseFileGeneration
+from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome, must_store_outcome
 from raylite.actors.writer.wal_reader import WalReader
@@ -43,6 +43,9 @@ from raylite.policies.errors import (
 from raylite.policies.query import Query
 from raylite.policies.quorum import Members
 from raylite.policies.status import DatabaseFileCheck
+
+if TYPE_CHECKING:
+    from raylite.actors.writer.page_restore import PageRestorer
 
 _MIN_COMMIT_POLL_INTERVAL_SECONDS: Final = 0.0002
 _MAX_COMMIT_POLL_INTERVAL_SECONDS: Final = 0.02
@@ -88,6 +91,7 @@ class PrimaryDatabaseFile:
         self._running_queries: Sequence[Query] = ()
         self._query_outcomes_to_store: Sequence[ExecutionResult] = ()
         self._open_snapshots = OpenSnapshots()
+        self._page_restorer: PageRestorer | None = None
         self.memory_budget = MemoryBudget()
         path = generation.database_path
         # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
@@ -229,13 +233,22 @@ class PrimaryDatabaseFile:
         with self.memory_budget.track_query_memory(self.engine):
             return self.build_job_result(write(self.engine), before)
 
-    def replace_database_content(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
-        """Overwrite the database with the content of `source`, as one log entry.
+    def restore_pages(self, source: Path, pages: PageSet, snapshot: Snapshot) -> tuple[Bookmark, JobResult]:
+        """Return the database to a past state, as one log entry with only the pages that differ.
 
-        Return the log position before that entry, and a `JobResult` with the position after it.
+        The past state is that of the open `snapshot`, with `pages` taken from the file `source`. Return the log
+        position before the new entry, and a `JobResult` with the position after it.
         """
+        from raylite.actors.writer.page_restore import PageRestorer  # noqa: PLC0415 - it imports NumPy
+
         before = self._log_entry_writer.last_chunk_position
-        self.engine.replace_database(source)
+        self._page_restorer = self._page_restorer or PageRestorer(self.database_path, self._database_fd)
+        with operations.track(
+            self._file_generation.file_metadata.database_id, "restoring", len(pages)
+        ) as advance:
+            self.engine.commit_directly_to_wal(
+                partial(self._page_restorer.commit, source, pages, snapshot.wal_position, advance)
+            )
         position = self._log_entry_writer.last_chunk_position
         return before, JobResult(ExecutionResult([], wrote=True), position, position != before)
 
@@ -245,9 +258,9 @@ class PrimaryDatabaseFile:
             self._database_fd, PAGE_SIZE, 0
         )
         result = JobResult(ExecutionResult([], False), self._log_entry_writer.last_chunk_position, False)
-        return self._open_snapshots.add(
-            Snapshot(self.database_path, committed_page_one, lambda: self._wal_reader.used_wal_bytes)
-        ), result
+        snapshot = Snapshot(self.database_path, committed_page_one, lambda: self._wal_reader.used_wal_bytes)
+        snapshot.wal_position = self._wal_reader.position
+        return self._open_snapshots.add(snapshot), result
 
     def wait_for_max_visible_position(self, deadline: float) -> Bookmark:
         """Wait until any commit in progress has become a log entry, and return the newest entry's position.
@@ -319,6 +332,8 @@ class PrimaryDatabaseFile:
         self._open_snapshots.close()
         self._wal_reader.close()
         self.engine.close()
+        if self._page_restorer is not None:
+            self._page_restorer.close()
         pages, self._database_fd = self._database_fd, -1
         if pages >= 0:
             os.close(pages)

@@ -72,6 +72,11 @@ class WalReader:
         """The WAL's salts. When they change, frame numbers restart and the earlier frames are gone."""
         return self._header.salts
 
+    @property
+    def position(self) -> tuple[bytes, int]:
+        """The WAL's salts and frame count after the last commit."""
+        return self._header.salts, self._committed_frame_count
+
     def read_commit(self, frames: int) -> WalCommit:
         """Return the transaction that has just committed. `frames` is the count that the WAL hook reported.
 

@@ -65,6 +65,7 @@ def choose_followers(
     regions: Regions,
     count: int = FOLLOWERS,
     beside: Sequence[FollowerLocation] = (),
+    preferred: Collection[str] = (),
 ) -> tuple[str, ...]:
     """Choose up to `count` follower actors to store a database's log, and return their names.
 
@@ -74,12 +75,16 @@ def choose_followers(
     1. Avoid spot, GPU, excluded and draining nodes.
     2. Spread the database's followers over nodes, then zones, then regions.
     3. Prefer the region that is nearest to the region `near`.
-    4. Order by a hash of the database id and the follower's name, to spread databases over followers.
+    4. Prefer the followers in `preferred`, which have the log already.
+    5. Order by a hash of the database id and the follower's name, to spread databases over followers.
     """
     left, chosen = list(sites), list(beside)
     while left and len(chosen) < count + len(beside):
         used = [Counter(map(domain, chosen)) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS]
-        best = min(left, key=lambda site: _follower_choice_sort_key(site, used, database_id, near, regions))
+        best = min(
+            left,
+            key=lambda site: _follower_choice_sort_key(site, used, database_id, near, regions, preferred),
+        )
         left.remove(best)
         chosen.append(best)
     return tuple(site.follower for site in chosen[len(beside) :])
@@ -178,12 +183,22 @@ def _follower_choice_sort_key(
     database_id: str,
     near: str,
     regions: Regions,
-) -> tuple[int, int, int, int, float, bytes, str]:
+    preferred: Collection[str],
+) -> tuple[int, int, int, int, float, bool, bytes, str]:
     nodes, zones, in_region = _followers_per_failure_domain(site, used)
     distance = regions.distance_km(near, site.region)
     spread = blake2b(f"{database_id}/{site.follower}".encode(), digest_size=8).digest()
     kilometres = float("inf") if distance is None else distance
-    return site.suitability, nodes, zones, in_region, kilometres, spread, site.follower
+    return (
+        site.suitability,
+        nodes,
+        zones,
+        in_region,
+        kilometres,
+        site.follower not in preferred,
+        spread,
+        site.follower,
+    )
 
 
 def _node_choice_sort_key(

@@ -133,7 +133,8 @@ def _node_usage_advice(
         return ()
     if (surplus := chosen.total() - max(FOLLOWERS, len(chosen))) > 0:
         return (
-            f"raylite holds {_format_node_count(surplus)} more than it needs. `raylite drain NODE` releases a node.",
+            f"raylite holds {_format_node_count(surplus)} more than it needs, unless regional or restricted "
+            "databases use them. `raylite drain NODE` releases a node.",
         )
     avoided = [
         node

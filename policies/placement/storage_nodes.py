@@ -29,11 +29,14 @@ class ExtraFollowerNodeRequest(msgspec.Struct, frozen=True):
         wanted_node_count: The total number of nodes that should run a follower, so that a failed follower
             can be replaced.
         wanted_regions: The regions that should get a follower, because a database asks to run there.
+        within_regions: Regions that must hold all followers of a database. The other fields then apply to these
+            regions alone, and nodes there get several followers if they are too few.
     """
 
     wants_all_useful_nodes: bool = False
     wanted_node_count: int = 0
     wanted_regions: tuple[str, ...] = ()
+    within_regions: tuple[str, ...] = ()
 
 
 NO_EXTRA_FOLLOWER_NODES: Final = ExtraFollowerNodeRequest()
@@ -98,13 +101,16 @@ def nodes_for_new_followers(
     kept = _usable_follower_nodes(nodes, held)
     usable = nodes_eligible_for_followers(nodes, requires_storage_label=goal.requires_storage_label)
     free = [node for node in usable if node.id not in held and node.id not in unavailable]
+    room = FOLLOWER_NODES - len(kept)
+    if within := growth.within_regions:
+        kept, free = ([node for node in group if node.region in within] for group in (kept, free))
     wanted = max(
-        goal.count,
+        FOLLOWERS if within else goal.count,
         FOLLOWERS if growth.wants_all_useful_nodes else 0,
         min(growth.wanted_node_count, _needed_follower_node_count(kept) + _MAX_SPARE_FOLLOWER_NODES),
     )
     taken: list[Node] = []
-    while len(kept) + len(taken) < FOLLOWER_NODES:
+    while len(taken) < room:
         have = [*kept, *taken]
         covered = {node.region for node in have}
         needed = [

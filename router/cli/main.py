@@ -10,6 +10,7 @@ import click
 
 from raylite.actors.cluster import uv_run
 from raylite.policies.errors import Error, Invalid
+from raylite.router.cli.commands.cold import cold
 from raylite.router.cli.commands.databases import (
     create,
     delete,
@@ -22,6 +23,7 @@ from raylite.router.cli.commands.execute import execute
 from raylite.router.cli.commands.help import Group
 from raylite.router.cli.commands.http import serve, token
 from raylite.router.cli.commands.lifecycle import demo, down, up
+from raylite.router.cli.commands.location import durability, move
 from raylite.router.cli.commands.mcp import mcp
 from raylite.router.cli.commands.migrations import migrations
 from raylite.router.cli.commands.monitoring import cancel, insights, queries, status, top, ui
@@ -45,11 +47,13 @@ COMMANDS_BY_HELP_HEADING: Final = {
         tail,
         migrations,
         placement,
+        durability,
+        move,
         delete,
         undelete,
     ),
     "Import and export": (import_file_command, export),
-    "Time travel and backups": (time_travel, fork, backup, restore, verify),
+    "Time travel and backups": (time_travel, fork, backup, restore, verify, cold),
     "Monitoring": (status, top, ui, queries, cancel, insights),
     "Repair": (recover, resolve, replace_follower, rebalance, drain),
     "HTTP API and agents": (serve, token, mcp),

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Generator, Iterable, Sequence
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -21,14 +23,15 @@ from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.config import non_default_settings
-from raylite.policies.errors import DatabaseNotFound, InvalidName, QueryNotFound
+from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.head import HeadStatus
 from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
+from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.placement.node_report import NodeReport
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.restarts import Restart
-from raylite.policies.status import ActorStatus, DrainStatus, QueryInFlight, Restored, Verified
+from raylite.policies.status import ActorStatus, DrainStatus, QueryInFlight, Restored, Survival, Verified
 from raylite.policies.system import REGISTRY_ACTOR_NAME
 from raylite.router.admin.followers import (
     rebalance_followers_over_nodes,
@@ -41,10 +44,12 @@ from raylite.router.cli.printing.progress import (
 )
 from raylite.router.client import api
 from raylite.router.client.admin import fetch_actor_statuses
-from raylite.router.client.database import DatabaseInfo, expected_running_actor_names
+from raylite.router.client.database import AsyncDatabase, DatabaseInfo, expected_running_actor_names
 from raylite.router.client.moments import format_time_us
 from raylite.router.client.regions import check_region_is_known
 from raylite.router.execution.background import background
+
+ResultT = TypeVar("ResultT")
 
 
 class SystemStatus(msgspec.Struct, frozen=True):
@@ -64,6 +69,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
         drains: The status of each node that raylite is moving its actors off.
         head: The status of Ray's head node, or None without Ray. It does not affect `is_healthy`.
         restarts: The recent restarts of actors, newest first. They do not affect `is_healthy`.
+        durability: What a new database would survive with each choice of durability.
     """
 
     actors: tuple[ActorStatus, ...]
@@ -80,6 +86,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     nodes: NodeReport = NodeReport()
     head: HeadStatus | None = None
     restarts: tuple[Restart, ...] = ()
+    durability: dict[str, Survival] = {}
 
     @property
     def databases(self) -> int:
@@ -133,12 +140,19 @@ class CliSession:
         return background.run(self._cancel_query(number))
 
     def create_database(
-        self, name: str, location: str, replication: str, placement: str = "auto"
+        self,
+        name: str,
+        location: str,
+        replication: str,
+        placement: str = "auto",
+        where: LocationRequest = ANYWHERE,
     ) -> DatabaseEntry:
         """Create a database, after checking that the regions for its replicas exist."""
         for region in ReplicationSetting.parse(replication).regions:
             background.run(check_region_is_known(api.settings(), region))
-        work = api.create_database(name, location_hint=location, replication=replication, placement=placement)
+        work = api.create_database(
+            name, location_hint=location, replication=replication, placement=placement, where=where
+        )
         return background.run(work)
 
     def list_databases(
@@ -154,6 +168,25 @@ class CliSession:
     def set_placement(self, name: str, placement: str) -> None:
         """Set whether a database runs in dedicated actors or in shared host actors."""
         background.run(background.run(api.connect_async(name)).set_placement(placement))
+
+    def relocate(
+        self, name: str, region: str | None, durability: str | None, *, as_json: bool
+    ) -> dict[str, object]:
+        """Move a database or change its durability, if asked to. Return where it is stored and what it survives."""
+        if region is not None:
+            _run_with_progress("Moving", name, lambda database: database.move(region))
+        if durability is not None:
+            _run_with_progress(
+                "Moving the followers of", name, lambda database: database.set_durability(durability)
+            )
+        info = self.database_info(name)
+        survives = msgspec.structs.asdict(info.survives) if as_json else info.survives.summary
+        return {
+            "database": info.name,
+            "region": info.region,
+            "durability": info.durability,
+            "survives": survives,
+        }
 
     def delete_database(self, name: str) -> None:
         """Delete a database."""
@@ -189,23 +222,18 @@ class CliSession:
 
     def restore(self, name: str, moment: str) -> Restored:
         """Restore a database to a timestamp or bookmark."""
-        database = api.connect(name)
-        with show_progress_spinner(f"Restoring {name}"):
-            return database.restore(moment)
+        return _run_with_progress("Restoring", name, lambda database: database.restore(moment))
 
     def fork(self, name: str, new: str, moment: str | None) -> DatabaseInfo:
         """Create a database from the current or an earlier state of another one."""
-        database = api.connect(name)
-        with show_progress_spinner(f"Forking {name}"):
-            made = database.fork(new, moment)
-            made.prepare("SELECT 1").all()  # wait until the new database serves queries
-            return made.info()
+        _run_with_progress("Forking", name, lambda database: database.fork(new, moment))
+        made = api.connect(new)
+        made.prepare("SELECT 1").all()  # fail if the new database serves no queries
+        return made.info()
 
     def verify_database(self, name: str) -> Verified:
         """Compare a live database with a copy that is restored from cold storage."""
-        database = api.connect(name)
-        with show_progress_spinner(f"Verifying {name}"):
-            return database.verify()
+        return _run_with_progress("Verifying", name, lambda database: database.verify())
 
     def replace_follower(self, follower: str, other: str) -> dict[str, str]:
         """Replace a follower actor in every database whose log it stores.
@@ -294,6 +322,7 @@ class CliSession:
             nodes=await run_head_request(nodes.report_nodes_in_use) if on_ray else NodeReport(),
             starting=_replicas_not_yet_started(missing, homes),
             drains=overview.drains,
+            durability=overview.survival_by_durability,
             head=await run_head_request(head_status.read_head_status) if on_ray else None,
             restarts=await run_head_request(restart_history.read_recent_restarts) if on_ray else (),
         )
@@ -312,3 +341,31 @@ class CliSession:
         answers = zip(hosts, await asyncio.gather(*asked, return_exceptions=True), strict=True)
         guests = {host: answer for host, answer in answers if not isinstance(answer, BaseException)}
         return msgspec.structs.replace(found, guests=guests)
+
+
+def _run_with_progress(verb: str, name: str, work: Callable[[AsyncDatabase], Awaitable[ResultT]]) -> ResultT:
+    """Run a long operation on a database, and show the progress that the registry and its actors report."""
+
+    async def run(show: Callable[[str], None]) -> ResultT:
+        database = await api.connect_async(name)
+
+        async def poll() -> None:
+            while True:
+                await asyncio.sleep(limits.PROGRESS_POLL_SECONDS)
+                with contextlib.suppress(Error):
+                    info = await database.info()
+                    steps = (
+                        info.move_problem,
+                        info.move_step,
+                        *(step for one in info.actors for step in one.progress),
+                    )
+                    show(next(filter(None, steps), "waiting"))
+
+        polling = asyncio.create_task(poll())
+        try:
+            return await work(database)
+        finally:
+            polling.cancel()
+
+    with show_progress_spinner(f"{verb} {name}") as show:
+        return background.run(run(show), limits.LONG_OPERATION_SECONDS)

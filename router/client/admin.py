@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import CommonActorMethods, PrimaryMethods, RegistryMethods
@@ -17,7 +18,7 @@ from raylite.actors.ports.rpc import (
 )
 from raylite.policies import limits
 from raylite.policies.catalogue import ActorPlacement, DatabaseEntry
-from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NoQuorum, NotPrimary, Unreachable
+from raylite.policies.errors import DatabaseExists, DatabaseNotFound, Error, NoQuorum, NotPrimary, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import checked_database_name
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified, with_zero_lag_if_caught_up
@@ -54,14 +55,16 @@ class DatabaseAdmin:
     async def fetch_database_info(self) -> DatabaseInfo:
         """Return where the database's primary and replicas run, and the status of each that responds."""
         actor_client = (await self._router.get_or_attach_runtime()).actor_client
-        entry = await actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).lookup(self._name)
+        entry, where = await actor_client.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).location_status(
+            self._name
+        )
         if entry.database_id != self._database_id:
             raise DatabaseNotFound(self._name)
         placements = () if entry.is_hibernating else (entry.route.primary, *entry.route.replicas)
         for one in placements:
             actor_client.cache_host_of_actor(one.actor, one.host_actor)
         return build_database_info(
-            entry, await fetch_actor_statuses([one.actor for one in placements], actor_client.call)
+            entry, await fetch_actor_statuses([one.actor for one in placements], actor_client.call), where
         )
 
     async def set_placement(self, mode: PlacementMode) -> None:
@@ -70,6 +73,13 @@ class DatabaseAdmin:
             registry = await self._get_registry_proxy()
             await registry.set_placement(self._name, mode.value, self._database_id)
 
+    async def relocate(self, region: str, durability: str) -> None:
+        """Have the registry start a move or a change of durability."""
+        with outcome_unknown_if_unreachable(self._name):
+            await (await self._get_registry_proxy()).relocate(
+                self._name, self._database_id, region, durability
+            )
+
     async def bookmark_at_time(self, time_us: int) -> str:
         """Ask the primary for the bookmark of the database's state at a Unix time in microseconds."""
         return await self._call_primary(lambda primary: primary.bookmark_at_time(self._database_id, time_us))
@@ -77,20 +87,18 @@ class DatabaseAdmin:
     async def restore(self, bookmark: str) -> Restored:
         """Restore the database to a bookmark."""
         seconds = self._config.max_query_seconds
-        # Preparing changes nothing, so it can be retried.
-        await self._call_primary(
-            lambda primary: primary.download_past_state(self._database_id, bookmark), seconds
-        )
+        # The upload changes nothing, so it can be retried until a primary responds.
+        await self._call_primary(lambda primary: primary.flush_to_cold_storage())
 
         async def restore(primary: PrimaryMethods) -> Restored:
-            with outcome_unknown_if_unreachable(self._name):
-                try:
-                    return await primary.restore(self._database_id, bookmark)
-                except Unreachable as error:
-                    if is_actor_not_running_error(
-                        error
-                    ):  # the call was never sent, so it can be retried like a rejected one
-                        raise NotPrimary(self._name, 0) from error
+            try:
+                return await primary.restore(self._database_id, bookmark)
+            except Unreachable as error:
+                if is_actor_not_running_error(error):  # the call was never sent, so it can be retried
+                    raise NotPrimary(self._name, 0) from error
+                if error.what.startswith("cold storage"):  # the download precedes the write
+                    raise
+                with outcome_unknown_if_unreachable(self._name):
                     raise
 
         return await self._call_primary(restore, seconds)
@@ -107,10 +115,12 @@ class DatabaseAdmin:
             await registry.lookup(name)
             raise DatabaseExists(name)
         fork_id, fork = await self._call_primary(lambda primary: primary.fork(self._database_id, bookmark))
-        where = (await self._locate_primary()).region
         with outcome_unknown_if_unreachable(name):
-            entry = await registry.create(name, where, where, "auto", fork_id, fork, "", mode.value)
-        return open_database_handle(await self._router.get_or_attach_runtime(), entry, where)
+            entry = await registry.create_fork(name, self._database_id, fork_id, fork, mode.value)
+        runtime = await self._router.get_or_attach_runtime()
+        with contextlib.suppress(Error):  # the fork exists, and its first query reports any problem
+            await _wait_while_downloading(runtime.actor_client.call, entry.route.primary.actor)
+        return open_database_handle(runtime, entry, entry.region)
 
     async def verify(self) -> Verified:
         """Compare the live database with one that is rebuilt from cold storage."""
@@ -155,7 +165,11 @@ class DatabaseAdmin:
                 (await self._router.get_or_attach_runtime()).actor_client,
             )
             try:
-                return await request(make_actor_proxy(PrimaryMethods, actor_client.call, actor, seconds))
+                return await request(
+                    make_actor_proxy(
+                        PrimaryMethods, partial(_call_while_advancing, actor_client.call), actor, seconds
+                    )
+                )
             except NoQuorum:  # as for a query: after a stall, the followers need a moment to respond again
                 quorum_deadline = quorum_deadline or boottime() + limits.CONFIRM_SECONDS
                 if boottime() >= quorum_deadline:
@@ -165,6 +179,44 @@ class DatabaseAdmin:
                 if not is_away or boottime() >= until:
                     raise
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+
+
+async def _call_while_advancing(
+    call: ActorMethodCaller,
+    actor: str,
+    method: str,
+    /,
+    *arguments: object,
+    seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
+) -> Any:
+    """Call a primary, and time out only after `seconds` in which it reports no new progress."""
+    task, seen = (
+        asyncio.ensure_future(call(actor, method, *arguments, seconds=limits.LONG_OPERATION_SECONDS)),
+        list[str](),
+    )
+    try:
+        while not (await asyncio.wait([task], timeout=seconds))[0]:
+            progress = [step for one in await fetch_actor_statuses([actor], call) for step in one.progress]
+            if progress in ([], seen) and not task.done():
+                raise Unreachable(
+                    actor, f"no response to the {method!r} request, and no progress, within {seconds:g} s"
+                )
+            seen = progress
+        return task.result()
+    finally:
+        task.cancel()
+
+
+async def _wait_while_downloading(call: ActorMethodCaller, actor: str) -> None:
+    """Wait until a new primary is open, so that a long download does not count against its first query's timeout."""
+    primary = make_actor_proxy(PrimaryMethods, call, actor, 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
+    seen: tuple[str, ...] = ()
+    while True:
+        await primary.wait_until_started()
+        status = await primary.status()
+        if status.database_bytes or status.progress in ((), seen):
+            return
+        seen = status.progress
 
 
 async def fetch_actor_statuses(actors: Sequence[str], call: ActorMethodCaller) -> tuple[ActorStatus, ...]:

@@ -6,12 +6,15 @@ This module is imported on first use, because the HTTP library is slow to import
 from __future__ import annotations
 
 import re
+import warnings
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
 from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
+
+import msgspec
 
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, config_with_overrides
@@ -21,6 +24,7 @@ from raylite.policies.hosting import PlacementMode
 from raylite.policies.hrana.extension import CLIENT_SETTINGS
 from raylite.policies.names import checked_database_name
 from raylite.policies.patterns import name_matches_glob
+from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
 from raylite.router.remote.address import DatabaseUrl
@@ -33,26 +37,39 @@ _ADMIN_SECONDS: Final = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_STA
 
 
 async def connect(
-    url: str, token: str | None, *, create: bool, location_hint: str | None, placement: PlacementMode
+    url: str,
+    token: str | None,
+    *,
+    create: bool,
+    location_hint: str | None,
+    placement: PlacementMode,
+    where: LocationRequest = ANYWHERE,
 ) -> AsyncDatabase:
     """Return a handle. Only the creation of a missing database needs an `admin` token."""
     if create and (wanted := DatabaseUrl.parse(url).name):
         checked_database_name(wanted)
     gateway, name = _gateway_and_name(url, token)
     try:
-        return await _open(gateway, name)
+        return await _open(gateway, name, where)
     except DatabaseNotFound:
         if not create:
             raise
     with suppress(DatabaseExists):
-        await gateway.rest(
-            "POST", "", object, _ADMIN_SECONDS, {"name": name, "primary_location_hint": location_hint}
+        body = {key: value for key, value in msgspec.structs.asdict(where).items() if value}
+        created = await gateway.rest(
+            "POST",
+            "",
+            dict[str, Any],
+            _ADMIN_SECONDS,
+            {"name": name, "primary_location_hint": location_hint, **body},
         )
+        if "warning" in created:
+            warnings.warn(created["warning"], RuntimeWarning, stacklevel=2)
         if placement is not PlacementMode.AUTO:
             await gateway.rest(
                 "PUT", f"/{name}/placement", object, _ADMIN_SECONDS, {"placement": placement.value}
             )
-    return await _open(gateway, name)
+    return await _open(gateway, name, where)
 
 
 async def list_databases(url: str, token: str | None) -> list[str]:
@@ -83,14 +100,18 @@ def _gateway_and_name(url: str, token: str | None) -> tuple[GatewayClient, str]:
     return GatewayClient(base, token), name
 
 
-async def _open(gateway: GatewayClient, name: str) -> AsyncDatabase:
+async def _open(gateway: GatewayClient, name: str, where: LocationRequest) -> AsyncDatabase:
     found, config = await look_up(gateway, name), DEFAULT_CONFIG
     with suppress(ParameterError):  # another release may have wider ranges, and enforces its own limits
         config = config_with_overrides(
             {key: found.settings[key] for key in CLIENT_SETTINGS if key in found.settings}
         )
     router = GatewayRouter(gateway, name, found.database_id, found.region, config)
-    return AsyncDatabase(router, found.database_id, GatewayAdmin(router))
+    database = AsyncDatabase(router, found.database_id, GatewayAdmin(router))
+    if where.allowed_regions or where.jurisdiction:
+        info = await database.info()
+        where.check_is_met(name, info.allowed_regions, info.jurisdiction)
+    return database
 
 
 class GatewayAdmin:
@@ -106,6 +127,12 @@ class GatewayAdmin:
     async def set_placement(self, mode: PlacementMode) -> None:
         """Choose where the database runs."""
         await self._call("PUT", "placement", object, {"placement": mode.value})
+
+    async def relocate(self, region: str, durability: str) -> None:
+        """Start a move or a change of durability."""
+        await self._call(
+            "PUT", "location", object, {"region": region or None, "durability": durability or None}
+        )
 
     async def bookmark_at_time(self, time_us: int) -> str:
         """Return the bookmark of the last write at or before a Unix time in microseconds."""

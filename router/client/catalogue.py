@@ -14,6 +14,7 @@ from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import DatabaseNotFound, NoQuorum, ParameterError, Unreachable
 from raylite.policies.hosting import PlacementMode
+from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.router.client.lifecycle import init, system_settings_async
 from raylite.router.client.process import process
 from raylite.router.client.runtime import client_region
@@ -82,7 +83,12 @@ async def fetch_database_list_page(
 
 
 async def create_database(
-    name: str, *, location_hint: str = "", replication: str = "auto", placement: str = "auto"
+    name: str,
+    *,
+    location_hint: str = "",
+    replication: str = "auto",
+    placement: str = "auto",
+    where: LocationRequest = ANYWHERE,
 ) -> DatabaseEntry:
     """Create a database, and return its entry in the registry's catalogue.
 
@@ -95,7 +101,7 @@ async def create_database(
     near = client_region(await system_settings_async())
     with outcome_unknown_if_unreachable(name):
         return await process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).create(
-            name, location_hint, near, replication, "", None, "", mode.value
+            name, location_hint, near, replication, "", None, "", mode.value, where
         )
 
 
@@ -155,12 +161,18 @@ def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
 
 
 async def find_database(
-    name: str, *, create: bool, hint: str, near: str, placement: PlacementMode
+    name: str,
+    *,
+    create: bool,
+    hint: str,
+    near: str,
+    placement: PlacementMode,
+    where: LocationRequest = ANYWHERE,
 ) -> DatabaseEntry:
     """Return a database's catalogue entry. With `create`, create the database if it does not exist."""
     if create:
         return await call_registry_with_retries(
-            lambda registry: registry.get_or_create_database(name, hint, near, placement.value)
+            lambda registry: registry.get_or_create_database(name, hint, near, placement.value, where)
         )
     return await call_registry_with_retries(lambda registry: registry.lookup(name))
 

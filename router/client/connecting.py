@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from raylite.policies.catalogue import DatabaseEntry
+import warnings
+from collections.abc import Iterable
+
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.hosting import PlacementMode
+from raylite.policies.placement.location import REGIONAL, LocationRequest, jurisdiction_name
 from raylite.router.client.admin import open_database_handle
 from raylite.router.client.catalogue import check_is_string, find_database, uses_gateway
 from raylite.router.client.database import AsyncDatabase
@@ -25,6 +29,9 @@ def connect(
     location_hint: str | None = None,
     placement: str = "auto",
     token: str | None = None,
+    durability: str | None = None,
+    allowed_regions: Iterable[str] | None = None,
+    jurisdiction: str | None = None,
 ) -> Database:
     """Connect to a database by name or by URL.
 
@@ -41,6 +48,9 @@ def connect(
         placement: Where a new database runs: `"dedicated"` in its own Ray actors, or `"shared"` in a host together with
             other databases. `"auto"` follows the system's `placement` setting. An existing database is not changed.
         token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
+        durability: `"region"` or `"multi-region"` for a new database. The default is the system's setting.
+        allowed_regions: The only regions that may [store](../guides/data-location.md) a new database.
+        jurisdiction: The name of a jurisdiction, whose regions are then the allowed ones.
 
     Returns:
         A handle for the database.
@@ -48,7 +58,8 @@ def connect(
     Raises:
         DatabaseNotFound: The database does not exist, and `create` is false.
         InvalidName: The name, region or location hint is invalid.
-        ParameterError: The URL or `placement` is invalid.
+        NotAllowed: No jurisdiction has cold storage in `allowed_regions`, or the database exists with less restriction.
+        ParameterError: The URL or another option is invalid.
         Unauthorized: The gateway rejected the token.
         Unavailable: raylite's registry of databases did not respond, or too few followers are available to create the
             database.
@@ -63,7 +74,15 @@ def connect(
     if name is not None and not uses_gateway(name, token):
         init()
     work = connect_async(
-        name, create=create, region=region, location_hint=location_hint, placement=placement, token=token
+        name,
+        create=create,
+        region=region,
+        location_hint=location_hint,
+        placement=placement,
+        token=token,
+        durability=durability,
+        allowed_regions=allowed_regions,
+        jurisdiction=jurisdiction,
     )
     return Database(background.run(work))
 
@@ -76,6 +95,9 @@ async def connect_async(
     location_hint: str | None = None,
     placement: str = "auto",
     token: str | None = None,
+    durability: str | None = None,
+    allowed_regions: Iterable[str] | None = None,
+    jurisdiction: str | None = None,
 ) -> AsyncDatabase:
     """Connect to a database from asyncio code. Use the returned handle on one event loop at a time.
 
@@ -98,6 +120,7 @@ async def connect_async(
     name = default_url() if name is None else name
     check_is_string(name, "the database's name")
     mode = PlacementMode.parse(placement)
+    where = LocationRequest.parse(durability, allowed_regions, jurisdiction)
     if uses_gateway(name, token):
         from raylite.router.client import by_url  # noqa: PLC0415 - it imports the HTTP library
 
@@ -105,14 +128,30 @@ async def connect_async(
             raise ParameterError(
                 "`region` does not apply to a URL", "Use the URL of a gateway in that region."
             )
-        return await by_url.connect(name, token, create=create, location_hint=location_hint, placement=mode)
+        return await by_url.connect(
+            name, token, create=create, location_hint=location_hint, placement=mode, where=where
+        )
     joined = await system_settings_async()
     here = region or client_region(joined)
     if region:
         await check_region_is_known(joined, region)
     runtime = await process.runtime_for_running_loop(joined)
-    entry = await find_database(name, create=create, hint=location_hint or "", near=here, placement=mode)
-    return open_database_handle(runtime, entry, here)
+    entry = await find_database(
+        name, create=create, hint=location_hint or "", near=here, placement=mode, where=where
+    )
+    where.check_is_met(entry.name, entry.allowed_regions, jurisdiction_name(entry, joined))
+    database, is_confined = (
+        open_database_handle(runtime, entry, here),
+        entry.allowed_regions or entry.durability == REGIONAL,
+    )
+    if (
+        create
+        and is_confined
+        and entry.state is DatabaseState.CREATING
+        and (text := (await database.info()).warning)
+    ):
+        warnings.warn(text, RuntimeWarning, stacklevel=2)
+    return database
 
 
 def connect_in_cluster(database: str | Database, operation: str) -> Database:

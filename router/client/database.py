@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from os import PathLike, fspath
 from pathlib import Path
@@ -12,17 +13,21 @@ from typing import Protocol, Self, TypeVar
 
 import msgspec
 
+from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.stop import CancellationToken
+from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Fork
-from raylite.policies.errors import ParameterError
+from raylite.policies.config import check_setting
+from raylite.policies.errors import OutcomeUnknown, ParameterError, Unavailable
 from raylite.policies.features.feed import FeedSettingsChange
 from raylite.policies.features.transfer import ImportCommittedReply, TransferFormat
 from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.hosting import PlacementMode
+from raylite.policies.names import checked_region_name
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as SqlStatement
 from raylite.policies.session import FIRST_UNCONSTRAINED, initial_session_state
-from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
+from raylite.policies.status import ActorStatus, LocationStatus, Restored, Survival, TimeSpan, Verified
 from raylite.policies.system import primary_actor_name, replica_actor_name
 from raylite.router.client.moments import Moment, parse_bookmark_or_none, parse_past_time_us
 from raylite.router.client.sessions import (
@@ -338,6 +343,40 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
         await self._desk.set_placement(PlacementMode.parse(placement))
 
+    async def move(self, region: str) -> None:
+        """Move the primary, and regional followers, to another region. See `Database.move`."""
+        await self._desk.relocate(checked_region_name(str(region)), "")
+        await self._wait_for_move()
+
+    async def set_durability(self, durability: str) -> None:
+        """Choose `"region"` or `"multi-region"` for the followers. See `Database.set_durability`."""
+        check_setting("durability", durability)
+        await self._desk.relocate("", durability)
+        await self._wait_for_move()
+
+    async def _wait_for_move(self) -> None:
+        """Wait while the move advances. Each of the registry's steps has its own deadline."""
+        advanced_at, problem = boottime(), ""
+        while boottime() - advanced_at < limits.STALLED_MOVE_SECONDS:
+            try:
+                info = await self.info()
+            except Unavailable as error:
+                problem = error.summary
+            else:
+                if not info.moving_to:
+                    if info.warning:
+                        warnings.warn(info.warning, RuntimeWarning, stacklevel=3)
+                    return
+                problem = info.move_problem
+            advanced_at = advanced_at if problem else boottime()
+            await asyncio.sleep(limits.PROGRESS_POLL_SECONDS)
+        raise OutcomeUnknown(self.name, f"the move has not finished, and raylite keeps trying ({problem})")
+
+
+def admin_operations(database: AsyncDatabase) -> AdminOperations:
+    """Return a handle's administrative operations. Not part of the public API."""
+    return database._desk
+
 
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedQueryResponse:
     """Run a SQL script as `AsyncDatabase.exec` does, but return the primary's whole response.
@@ -395,6 +434,14 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
         host: The name of the host that runs the primary. It is `""` if the primary is a dedicated actor, and while the
             database hibernates.
         on_demand: The regions in `replicas` whose replica has not started. It starts at the first session read there.
+        durability: `multi-region`, or `region` if the followers run in the primary's region.
+        allowed_regions: The only regions that may store the database. The tuple is empty if any region may.
+        jurisdiction: The jurisdiction that contains the allowed regions and the cold storage, or `""`.
+        survives: What the followers' current nodes can survive, as a `Survival` object.
+        warning: A note that the database's regions have too few nodes, or `""`.
+        moving_to: The target region of an unfinished move or change of durability, or `""`.
+        move_step: What that move is doing.
+        move_problem: Why the last attempt of that move failed, or `""`.
     """
 
     name: str
@@ -407,18 +454,30 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
     placement: str = "auto"
     host: str = ""
     on_demand: tuple[str, ...] = ()
+    durability: str = "multi-region"
+    allowed_regions: tuple[str, ...] = ()
+    jurisdiction: str = ""
+    survives: Survival = Survival()
+    warning: str = ""
+    moving_to: str = ""
+    move_step: str = ""
+    move_problem: str = ""
 
 
-def build_database_info(entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = ()) -> DatabaseInfo:
+def build_database_info(
+    entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = (), where: LocationStatus | None = None
+) -> DatabaseInfo:
     """Convert a database's catalogue entry to the `DatabaseInfo` that users see.
 
     This function is not part of the public API.
     """
     host_actor = "" if entry.is_hibernating else entry.route.primary.host_actor
+    where = where or LocationStatus()
     return DatabaseInfo(
         entry.name, entry.database_id, entry.region, entry.replica_regions, actors, entry.fork_origin,
         entry.is_hibernating,
-        entry.placement_mode, host_actor, entry.on_demand_regions,
+        entry.placement_mode, host_actor, entry.on_demand_regions, entry.durability, entry.allowed_regions,
+        where.jurisdiction, where.survives, where.warning, entry.moving_to, where.move_step, where.move_problem,
     )  # fmt: skip
 
 
@@ -437,6 +496,10 @@ class AdminOperations(Protocol):
 
     async def set_placement(self, mode: PlacementMode) -> None:
         """Set whether the database should run in dedicated actors or in shared host actors."""
+        ...
+
+    async def relocate(self, region: str, durability: str) -> None:
+        """Start to move the database to a region, or to change its durability. "" keeps either."""
         ...
 
     async def bookmark_at_time(self, time_us: int) -> str:

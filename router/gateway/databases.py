@@ -8,8 +8,16 @@ from raylite.actors.ports.listing import fetch_database_page
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.policies.placement.location import (
+    ANYWHERE,
+    LocationRequest,
+    check_regions_allowed,
+    jurisdiction_name,
+)
+from raylite.policies.system import REGION_OF_UNLABELLED_NODES
 from raylite.router.client.admin import open_database_handle
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.client.regions import node_region
 from raylite.router.client.runtime import Runtime
 from raylite.router.http.ports import TargetDatabase
 from raylite.router.query.router import Router
@@ -77,12 +85,26 @@ class GatewayDatabaseManager:
 
     # Management
 
-    async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
+    async def create(
+        self, name: str, location_hint: str, replication: str, where: LocationRequest = ANYWHERE
+    ) -> DatabaseEntry:
         """Create a database. See `DatabaseManager.create`."""
         with outcome_unknown_if_unreachable(name):
             return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).create(
-                name, location_hint, self._client_region, replication
+                name, location_hint, self._client_region, replication, "", None, "", "auto", where
             )
+
+    def jurisdiction_of(self, entry: DatabaseEntry) -> str:
+        """Return the name of a database's jurisdiction, or ""."""
+        return jurisdiction_name(entry, self._client_runtime.settings)
+
+    def check_may_spool(self, entry: DatabaseEntry) -> None:
+        """Raise `NotAllowed` if this gateway's disk may not hold the database's data."""
+        if entry.allowed_regions:
+            is_simulated = self._client_runtime.settings.simulated_region_names
+            region = self._client_region if is_simulated else node_region(REGION_OF_UNLABELLED_NODES)
+            advice = "Imports and exports use the gateway's disk, so use a gateway there."
+            check_regions_allowed(entry.name, (region,), entry.allowed_regions, advice)
 
     async def list_page(self, pattern: str, offset: int, limit: int) -> PageOfDatabaseEntries:
         """Return one page of the list of databases. See `DatabaseManager.list_page`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Annotated, Any, Final
 
 from fastapi import Query
@@ -10,10 +11,11 @@ from starlette.responses import Response
 
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import InvalidName, NotAllowed, ParameterError
+from raylite.policies.errors import InvalidName, ParameterError, Unavailable
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.policies.names import checked_region_name
 from raylite.policies.patterns import glob_for_names_containing
+from raylite.policies.placement.location import REGIONAL, LocationRequest
 from raylite.policies.tokens import Scope
 from raylite.router.client.moments import format_time_us
 from raylite.router.http.endpoints import DATABASE_LIST_URL_PATH, DATABASE_URL_PATH, EndpointRegistry
@@ -105,7 +107,7 @@ class DatabaseRoutes:
         found = await self._database_manager.list_page(
             glob_for_names_containing(name), (page - 1) * per_page, per_page
         )
-        shown = [_format_database_summary(one) for one in found.entries]
+        shown = [self._summary(one) for one in found.entries]
         info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total_matches}
         return success_response(shown, result_info=info)
 
@@ -117,15 +119,16 @@ class DatabaseRoutes:
         Read replication defaults to `auto`. Requires the `admin` scope for all databases.
         """
         request.state.database = body.name
-        if body.jurisdiction is not None:
-            instead = "Omit `jurisdiction`, and choose the primary's region with `primary_location_hint`."
-            raise NotAllowed(f"creating a database with jurisdiction {body.jurisdiction!r}", instead)
+        where = LocationRequest.parse(body.durability, body.allowed_regions, body.jurisdiction)
         hint = _region_from_location_hint(body.primary_location_hint)
         mode = body.read_replication.mode if body.read_replication else "auto"
-        created = await self._database_manager.create(checked_new_database_name(body.name), hint, mode)
-        return success_response(
-            {**_format_database_summary(created), "created_in_region": created.region.upper()}
-        )
+        created = await self._database_manager.create(checked_new_database_name(body.name), hint, mode, where)
+        result = {**self._summary(created), "created_in_region": created.region.upper()}
+        if created.allowed_regions or created.durability == REGIONAL:
+            with suppress(Unavailable):  # the database exists in any case
+                warning = (await (await self._database_manager.open(created.database_id)).info()).warning
+                result |= {"warning": warning} if warning else {}
+        return success_response(result)
 
     async def get_database(
         self,
@@ -183,7 +186,7 @@ class DatabaseRoutes:
         """
         name = checked_new_database_name(body.new_name) if body and body.new_name else ""
         return success_response(
-            _format_database_summary(
+            self._summary(
                 await self._database_manager.undelete(normalize_database_name_or_id(database), name)
             )
         )
@@ -192,12 +195,12 @@ class DatabaseRoutes:
         name = normalize_database_name_or_id(database)
         if mode:
             return success_response(
-                _format_database_summary(await self._database_manager.set_read_replication(name, mode))
+                self._summary(await self._database_manager.set_read_replication(name, mode))
             )
-        return success_response(_format_database_summary(await self._database_manager.lookup(name)))
+        return success_response(self._summary(await self._database_manager.lookup(name)))
 
     async def _fetch_database_details(self, entry: DatabaseEntry, fields: set[str]) -> dict[str, Any]:
-        found = _format_database_summary(entry)
+        found = self._summary(entry)
         if not fields or fields & _DETAIL_FIELDS_NEEDING_SQL_QUERY:
             database = await self._database_manager.open(entry.database_id)
             counted = await database.prepare(_COUNT_TABLES_SQL).all()
@@ -205,16 +208,17 @@ class DatabaseRoutes:
             found["file_size"] = counted.meta.size_after
         return {key: value for key, value in found.items() if key in fields} if fields else found
 
-
-def _format_database_summary(entry: DatabaseEntry) -> dict[str, Any]:
-    return {
-        "uuid": format_database_uuid(entry.database_id),
-        "name": entry.name,
-        "version": "production",
-        "created_at": format_time_us(entry.created_at_unix_us),
-        "running_in_region": entry.region.upper(),
-        "read_replication": {"mode": "disabled" if entry.replication == "disabled" else "auto"},
-    }
+    def _summary(self, entry: DatabaseEntry) -> dict[str, Any]:
+        jurisdiction = self._database_manager.jurisdiction_of(entry)
+        return {
+            "uuid": format_database_uuid(entry.database_id),
+            "name": entry.name,
+            "version": "production",
+            "created_at": format_time_us(entry.created_at_unix_us),
+            "running_in_region": entry.region.upper(),
+            "read_replication": {"mode": "disabled" if entry.replication == "disabled" else "auto"},
+            **({"jurisdiction": jurisdiction} if jurisdiction else {}),
+        }
 
 
 def _region_from_location_hint(hint: str | None) -> str:

@@ -120,6 +120,7 @@ class ExportRoutes:
         that is not polled for a minute. Unlike D1's, the export includes virtual tables. Requires the `read` scope.
         """
         entry = await self._database_manager.lookup(normalize_database_name_or_id(database))
+        self._database_manager.check_may_spool(entry)
         key = body.current_bookmark or await self._start_export(
             request, entry, body.dump_options or DumpOptions()
         )

@@ -150,6 +150,7 @@ class ImportRoutes:
         instead. Requires the `admin` scope.
         """
         entry = await self._database_manager.lookup(normalize_database_name_or_id(database))
+        self._database_manager.check_may_spool(entry)
         match body:
             case Poll():
                 return success_response(await self._poll_import(entry, body))

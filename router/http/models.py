@@ -93,12 +93,15 @@ class ReadReplication(BaseModel):
 class NewDatabase(BaseModel):
     """A request to create a database.
 
-    `primary_location_hint` names the region for the primary. raylite rejects a request that sets `jurisdiction`.
+    `primary_location_hint` names the region for the primary. `jurisdiction` names a set of regions that the operator
+    has defined, and takes precedence over the hint. D1 has neither `allowed_regions` nor `durability`.
     """
 
     name: str
     primary_location_hint: Annotated[str, Field(max_length=MAX_REGION_NAME_CHARACTERS)] | None = None
     jurisdiction: str | None = None
+    allowed_regions: list[str] | None = None
+    durability: Literal["multi-region", "region"] | None = None
     read_replication: ReadReplication | None = None
 
 
@@ -129,12 +132,15 @@ class DatabaseSummary(BaseModel):
     created_at: str
     running_in_region: str
     read_replication: ReadReplication
+    jurisdiction: str | None = None
 
 
 class Database(BaseModel):
     """The details of a database. If the request sets `fields`, only those fields are present."""
 
     uuid: str | None = None
+    jurisdiction: str | None = None
+    warning: str | None = None
     name: str | None = None
     version: Literal["production"] | None = None
     created_at: str | None = None

@@ -10,8 +10,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.names import checked_region_name
 from raylite.policies.tokens import Scope
-from raylite.router.client.database import AsyncDatabase
+from raylite.router.client.database import AsyncDatabase, admin_operations
 from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import strip_directories_from_paths
@@ -29,6 +30,13 @@ class Placement(BaseModel):
     """Whether a database runs in its own actors, or shares a host with other databases."""
 
     placement: Literal["auto", "dedicated", "shared"]
+
+
+class Location(BaseModel):
+    """The region of a database's primary, and where its followers run. An omitted field stays as it is."""
+
+    region: str | None = None
+    durability: Literal["multi-region", "region"] | None = None
 
 
 class NewFork(BaseModel):
@@ -53,6 +61,7 @@ class OperationRoutes:
             ("POST", "fork", self.fork, AccessRule(Scope.ADMIN, "fork")),
             ("POST", "verify", self.verify, AccessRule(Scope.ADMIN, "verify")),
             ("PUT", "placement", self.set_placement, AccessRule(Scope.ADMIN, "placement")),
+            ("PUT", "location", self.set_location, AccessRule(Scope.ADMIN, "location")),
         ):
             endpoints.add(method, f"{DATABASE_URL_PATH}/{path}", endpoint, rule, Answered[dict[str, Any]])
 
@@ -63,7 +72,9 @@ class OperationRoutes:
         """
         info = await (await self._open(database)).info()
         actors = [replace(one, problems=_without_paths(one.problems)) for one in info.actors]
-        return success_response(replace(info, actors=tuple(actors)))
+        return success_response(
+            replace(info, actors=tuple(actors), move_problem=strip_directories_from_paths(info.move_problem))
+        )
 
     async def get_span(self, account: AccountIdParameter, database: DatabaseNameOrIdParameter) -> Response:
         """Get the earliest and latest states that time travel can reach.
@@ -111,6 +122,23 @@ class OperationRoutes:
         await self._guard.authorize_request(request, Scope.ADMIN, "")
         await (await self._open(database)).set_placement(body.placement)
         return success_response({"placement": body.placement})
+
+    async def set_location(
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        body: Location,
+    ) -> Response:
+        """Start to move a database to another region, or to change its durability.
+
+        The change is finished when `moving_to` in the database's status is empty. It can start processes on more
+        nodes, so it requires the `admin` scope for all databases.
+        """
+        await self._guard.authorize_request(request, Scope.ADMIN, "")
+        region = "" if body.region is None else checked_region_name(body.region)
+        await admin_operations(await self._open(database)).relocate(region, body.durability or "")
+        return success_response(body.model_dump())
 
     async def _open(self, database: str) -> AsyncDatabase:
         return await self._management.open(normalize_database_name_or_id(database))

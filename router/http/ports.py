@@ -12,6 +12,10 @@ import msgspec
 from starlette.requests import Request
 
 from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.policies.placement.location import (
+    ANYWHERE,
+    LocationRequest,
+)
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.reading import bearer_token
@@ -154,7 +158,9 @@ class DatabaseManager(Protocol):
     An existing database can be given by its name or its id.
     """
 
-    async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
+    async def create(
+        self, name: str, location_hint: str, replication: str, where: LocationRequest = ANYWHERE
+    ) -> DatabaseEntry:
         """Create a database. `replication` has the format of `DatabaseEntry.replication`.
 
         Raises:
@@ -163,6 +169,14 @@ class DatabaseManager(Protocol):
             OutcomeUnknown: The database may or may not have been created.
             Unavailable: The cluster cannot serve the request now.
         """
+        ...
+
+    def jurisdiction_of(self, entry: DatabaseEntry) -> str:
+        """Return the name of a database's jurisdiction, or ""."""
+        ...
+
+    def check_may_spool(self, entry: DatabaseEntry) -> None:
+        """Raise `NotAllowed` if this gateway's disk may not hold the database's data."""
         ...
 
     async def list_page(self, pattern: str, offset: int, limit: int) -> PageOfDatabaseEntries:

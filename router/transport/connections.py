@@ -10,7 +10,7 @@ from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.connection import Connection, WriteBatcher
 from raylite.actors.stream.group import LocalActorConnectionContext
-from raylite.actors.stream.handshake import Endpoint, Identity, tls_from_environment
+from raylite.actors.stream.handshake import CLIENT_NAME_PREFIX, Endpoint, Identity, tls_from_environment
 from raylite.actors.stream.multiplexed_socket import MultiplexedSocket
 from raylite.actors.stream.server import (
     connect,
@@ -40,7 +40,9 @@ class ConnectionPool:
         self, settings: Settings, region: str, peers: PeerActorClient, round_trips: RoundTripSamples
     ) -> None:
         self._actor_client, self._round_trip_samples = peers, round_trips
-        self._client_identity = Identity(f"driver:{os.getpid()}", region, settings.connection_auth_key)
+        self._client_identity = Identity(
+            f"{CLIENT_NAME_PREFIX}{os.getpid()}", region, settings.connection_auth_key
+        )
         self._simulated_region_delay = simulated_region_delay(settings)
         self._tls_contexts = tls_from_environment(os.environ)
         self._dial_tasks: dict[str, asyncio.Task[Connection]] = {}

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from raylite.policies.config import Config
     from raylite.policies.features.vectors import VectorIndex
     from raylite.policies.placement.node_report import HeldNode, NodeReport
-    from raylite.policies.status import DrainStatus, Restored, TimeSpan, Verified
+    from raylite.policies.status import DrainStatus, Restored, Survival, TimeSpan, Verified
     from raylite.router.admin.draining import drain_node, undrain_node
     from raylite.router.admin.held_nodes import held_nodes
     from raylite.router.admin.routing_policy import set_routing_policy
@@ -84,7 +84,7 @@ if TYPE_CHECKING:
 _LAZY: Final = {
     "policies.config": ("Config",),
     "policies.placement.node_report": ("HeldNode", "NodeReport"),
-    "policies.status": ("DrainStatus", "Restored", "TimeSpan", "Verified"),
+    "policies.status": ("DrainStatus", "Restored", "Survival", "TimeSpan", "Verified"),
     "policies.features.vectors": ("VectorIndex",),
     "router.client.api": (
         "connect",
@@ -183,6 +183,7 @@ __all__ = [
     "Step",
     "StorageFailed",
     "StorageFull",
+    "Survival",
     "TimeSpan",
     "Timings",
     "Transaction",

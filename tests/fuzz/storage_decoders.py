@@ -38,12 +38,12 @@ from raylite.actors.follower.checkpoint import decode as decode_checkpoint
 from raylite.actors.follower.checkpoint import encode as encode_checkpoint
 from raylite.actors.follower.ownership import OWNER_FILE
 from raylite.actors.follower.segment import DISK_BLOCK_BYTES, SegmentHeader, decode_header, encode_header
-from raylite.actors.replica.wal_index import WalIndexHeader
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.directory import DatabaseFileMetadata as CopyRecord
 from raylite.actors.storage.directory import decode_idempotency_keys_file, encode_idempotency_keys_file
 from raylite.actors.storage.wal_format import WalHeader
 from raylite.actors.storage.wal_format import checksum as wal_checksum
+from raylite.actors.storage.wal_index import WalIndexHeader
 from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome
 from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ForeignDirectory, StatementError

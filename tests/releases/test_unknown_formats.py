@@ -8,8 +8,7 @@ import pytest
 from click.testing import CliRunner
 from tests.releases.stored import run, unpack
 
-from raylite.actors.cold import backup, codec, marker
-from raylite.actors.cold.catch_up import open_archive
+from raylite.actors.cold import backup, codec, connections, marker
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.follower import records
 from raylite.actors.registry.catalogue import schema
@@ -78,7 +77,7 @@ def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
     later_store(tmp_path)
     before = fingerprint(tmp_path)
     for attempt in (
-        lambda: open_archive(later.path_or_url, "system", "database"),
+        lambda: connections.connect(later.path_or_url, "system"),
         lambda: marker.claim_store(later, marker.OwnerMarker("system")),
         lambda: backup.copy_store(later, current, print),
         lambda: backup.copy_store(current, later, print),

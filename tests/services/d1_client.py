@@ -48,7 +48,15 @@ class LocalDatabases:
         router = self._routers.setdefault(entry.name, Router(entry.name, "weur", driver, driver))
         return TargetDatabase(router, entry.database_id)
 
-    async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
+    def jurisdiction_of(self, entry):
+        return ""
+
+    def check_may_spool(self, entry):
+        assert not entry.allowed_regions
+
+    async def create(self, name: str, location_hint: str, replication: str, where=None) -> DatabaseEntry:
+        if where:
+            where.resolve(self._system.settings)
         if name in self._entries:
             raise DatabaseExists(name)
         entry = _entry(name, secrets.token_hex(16), replication, location_hint or "enam")

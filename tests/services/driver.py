@@ -62,6 +62,9 @@ class Driver:
     async def set_placement(self, mode: str) -> None:
         raise NotAllowed("a move without a registry", "")
 
+    async def relocate(self, region, durability):
+        raise NotAllowed("a move without a registry", "")
+
     async def verify(self) -> Verified:
         return await self._primary().verify_cold_storage_restore(self._id)
 

@@ -27,6 +27,8 @@ def render() -> str:
         meaning = Docstring(name, docstring and docstring.value).text
         if name in config.CHOICES_BY_SETTING:
             bounds = ", ".join(_format(name, one) for one in config.CHOICES_BY_SETTING[name])
+        elif name == "jurisdictions":
+            bounds = "`none`, or definitions"
         elif name == "actor_ports":
             bounds = "`any`, or `FIRST-LAST` from 1024 to 65535"
         else:

@@ -305,8 +305,8 @@ class _SnapshotJob(InternalWriteJob):
 
     snapshot: SnapshotWithLogPosition
 
-    def __init__(self, bookmark: str, cleanup: ExitStack) -> None:
-        super().__init__(limits.TRANSFER_PART_TIMEOUT_SECONDS, bookmark)
+    def __init__(self, bookmark: str, cleanup: ExitStack, seconds: float) -> None:
+        super().__init__(seconds, bookmark)
         self._cleanup_stack = cleanup
 
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
@@ -317,11 +317,14 @@ class _SnapshotJob(InternalWriteJob):
 
 
 async def take_snapshot(
-    runner: InternalWriteJobRunner, database_id: str, bookmark: str
+    runner: InternalWriteJobRunner,
+    database_id: str,
+    bookmark: str,
+    seconds: float = limits.TRANSFER_PART_TIMEOUT_SECONDS,
 ) -> SnapshotWithLogPosition:
     """Return a snapshot of the primary's file, once its state is committed. The caller closes the snapshot."""
     with ExitStack() as cleanup:
-        job = _SnapshotJob(bookmark, cleanup)
+        job = _SnapshotJob(bookmark, cleanup, seconds)
         await runner.run(database_id, job)
         cleanup.pop_all()
     return job.snapshot

@@ -105,7 +105,15 @@ def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryCo
     """
     assert entry.members is not None, "a database without members has no primary"
     directory = primary_or_replica_directory(entry.database_id, "primary")
-    return PrimaryConfig(entry.database_id, entry.name, entry.members, entry.region, directory, lock_seconds)
+    return PrimaryConfig(
+        entry.database_id,
+        entry.name,
+        entry.members,
+        entry.region,
+        directory,
+        lock_seconds,
+        entry.allowed_regions,
+    )
 
 
 def primary_or_replica_config(entry: DatabaseEntry, actor: str) -> PrimaryOrReplicaConfig:

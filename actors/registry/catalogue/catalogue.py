@@ -17,6 +17,7 @@ from raylite.policies.errors import (
     DatabaseNotFound,
     NotAllowed,
 )
+from raylite.policies.placement.location import only_allowed
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.policies.query import (
     RESEND_AS_WRITE_RESPONSE,
@@ -33,8 +34,8 @@ from raylite.policies.rebuilt import RecoveryPoint
 
 DATABASE_COLUMNS = "id, name, members, region, replicas, replication, created_us, state, placement, hosts"
 _SELECT_DATABASES_SQL = (
-    f"SELECT {DATABASE_COLUMNS}, parent, bookmark, time_us, rebuilt FROM databases"
-    " LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
+    f"SELECT {DATABASE_COLUMNS}, durability, allowed_regions, moving_to, parent, bookmark, time_us, rebuilt"
+    " FROM databases LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
 )
 _IS_AWAKE_SQL_CONDITION = "state IN ('active', 'recovering')"
 """The SQL condition that selects awake databases. It matches the partial index `awake`."""
@@ -68,6 +69,8 @@ class DeletedDatabase(msgspec.Struct, frozen=True):
     region: str
     replication: str
     placement: str
+    durability: str
+    allowed_regions: str
     tombstone: Tombstone
 
 
@@ -106,10 +109,12 @@ class Catalogue:
             entry.database_id, entry.name, _encode_members(entry.members), entry.region,
             ",".join(entry.replica_regions),
             entry.replication, entry.created_at_unix_us, DatabaseState.CREATING.value, entry.placement_mode,
+            entry.durability, ",".join(entry.allowed_regions),
         )  # fmt: skip
         new = [
             Statement(
-                f"INSERT INTO databases ({DATABASE_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, '{{}}')",
+                f"INSERT INTO databases ({DATABASE_COLUMNS}, durability, allowed_regions)"
+                " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, '{}', ?, ?)",
                 values,
             )
         ]
@@ -142,12 +147,15 @@ class Catalogue:
         """Store a database's state, replication and placement, and its members if they are given."""
         await self.run_statement(
             "UPDATE databases SET state = ?, replication = ?, replicas = ?, placement = ?, hosts = ?,"
-            " members = coalesce(?, members) WHERE id = ?",
+            " region = ?, durability = ?, moving_to = ?, members = coalesce(?, members) WHERE id = ?",
             entry.state.value,
             entry.replication,
             ",".join(entry.replica_regions),
             entry.placement_mode,
             msgspec.json.encode(entry.hosts_by_actor).decode(),
+            entry.region,
+            entry.durability,
+            entry.moving_to,
             _encode_members(members),
             entry.database_id,
         )
@@ -256,22 +264,39 @@ class Catalogue:
         assert isinstance(count, int), "a count is an integer"
         return count
 
+    async def moving_database_names(self) -> list[str]:
+        """Return the databases that have an unfinished move."""
+        return [
+            str(name)
+            for (name,) in await self.run_statement("SELECT name FROM databases WHERE moving_to != ''")
+        ]
+
+    async def follower_region_sets(self) -> list[tuple[str, ...]]:
+        """Return each set of regions to which some database's followers are confined."""
+        rows = await self.run_statement(
+            "SELECT DISTINCT iif(durability = 'region', region, allowed_regions) FROM databases"
+            " WHERE durability = 'region' OR allowed_regions != ''"
+        )
+        return [_decode_regions(regions) for (regions,) in rows]
+
     async def add_replica_regions(self, regions: Sequence[str]) -> None:
         """Add `regions` to the replica regions of the databases that are not awake.
 
         Each database gets only the regions that its replication setting asks for.
         """
-        for replication, replicas in await self.run_statement(
-            "SELECT DISTINCT replication, replicas FROM databases"
+        for replication, replicas, allowed in await self.run_statement(
+            "SELECT DISTINCT replication, replicas, allowed_regions FROM databases"
         ):
             before = _decode_regions(replicas)
-            wanted = ReplicationSetting.parse(str(replication)).wanted_replica_regions({*regions, *before})
+            wanted = ReplicationSetting.parse(str(replication)).wanted_replica_regions(
+                only_allowed({*regions, *before}, _decode_regions(allowed))
+            )
             if not {*wanted} <= {*before}:
                 update = (
                     "UPDATE databases SET replicas = ? WHERE replication = ? AND "
-                    f"replicas = ? AND NOT {_IS_AWAKE_SQL_CONDITION}"
+                    f"replicas = ? AND allowed_regions = ? AND NOT {_IS_AWAKE_SQL_CONDITION}"
                 )
-                await self.run_statement(update, ",".join(wanted), replication, replicas)
+                await self.run_statement(update, ",".join(wanted), replication, replicas, allowed)
 
     async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
         """Replace a database with its tombstone, which frees its name."""
@@ -321,8 +346,10 @@ class Catalogue:
         )
         if not rows:
             return None
-        name, region, replication, placement = map(str, rows[0][:-3])
-        return DeletedDatabase(name, region, replication, placement, _decode_tombstone(rows[0][-3:]))
+        name, region, replication, placement, durability, allowed = map(str, rows[0][:-3])
+        return DeletedDatabase(
+            name, region, replication, placement, durability, allowed, _decode_tombstone(rows[0][-3:])
+        )
 
     async def add_abandoned_fork_tombstone(self, database_id: str, deleted_us: int) -> None:
         """Add a tombstone for a fork whose creation was abandoned, so that the creation can no longer finish.
@@ -453,7 +480,7 @@ def _decode_fork_origin(parent: Value, bookmark: Value, time_us: Value) -> Fork 
 
 def _decode_database_entry(row: tuple[Value, ...]) -> DatabaseEntry:
     database_id, name, members, region, replicas, replication, created_us = row[:7]
-    state_name, placement, hosts, *fork, rebuilt = row[7:]
+    state_name, placement, hosts, durability, allowed_regions, moving_to, *fork, rebuilt = row[7:]
     assert isinstance(created_us, int), "the table is STRICT"
     state = DatabaseState(str(state_name))
     entry = DatabaseEntry(
@@ -469,6 +496,9 @@ def _decode_database_entry(row: tuple[Value, ...]) -> DatabaseEntry:
         _decode_recovery_point(rebuilt),
         str(placement),
         state=state,
+        durability=str(durability),
+        allowed_regions=_decode_regions(allowed_regions),
+        moving_to=str(moving_to),
     )
     return (
         entry

@@ -44,6 +44,7 @@ class CataloguePrimary(Primary):
             lease_seconds=given.lease_seconds,
             sqlite_heap_bytes=given.sqlite_heap_bytes,
             actor_ports=given.actor_ports,
+            wan_compression=given.wan_compression,
         )
         super().__init__(config, msgspec.structs.replace(settings, config=own), environment)
         self._registry, self._on_ready_for_queries, self._get_registry_problems = registrar, opened, problems

@@ -64,6 +64,17 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
     ),
     # 5: a tombstone keeps the placement. Earlier tombstones did not record it.
     ("ALTER TABLE former ADD COLUMN placement TEXT NOT NULL DEFAULT 'auto'",),
+    # 6: durability, residency and moves between regions.
+    (
+        "ALTER TABLE databases ADD COLUMN durability TEXT NOT NULL DEFAULT 'multi-region'",
+        "ALTER TABLE databases ADD COLUMN allowed_regions TEXT NOT NULL DEFAULT ''",
+        "ALTER TABLE databases ADD COLUMN moving_to TEXT NOT NULL DEFAULT ''",
+        "ALTER TABLE former ADD COLUMN durability TEXT NOT NULL DEFAULT 'multi-region'",
+        "ALTER TABLE former ADD COLUMN allowed_regions TEXT NOT NULL DEFAULT ''",
+        "CREATE INDEX moving ON databases (name) WHERE moving_to != ''",
+        """CREATE INDEX confined ON databases (durability, region, allowed_regions)
+          WHERE durability = 'region' OR allowed_regions != ''""",
+    ),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

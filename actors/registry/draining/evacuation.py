@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from raylite.actors.follower.follower import Follower
 from raylite.actors.host.host import Host
-from raylite.actors.platform import log, machine
+from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.ports.rpc import actor_display_name
@@ -24,14 +22,11 @@ from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
-from raylite.policies.status import PRIMARY_BLOCKED_STATE
 from raylite.policies.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
-    FollowerLocation,
     Settings,
     database_of_actor,
     primary_actor_name,
@@ -177,7 +172,9 @@ class NodeEvacuator:
             region = next(
                 (one.region for one in await self._follower_node_monitor.live_nodes() if one.id == node), ""
             )
-            await self._cluster.move_gateway(actor, (await self._choose_follower_near_region(region)).node)
+            await self._cluster.move_gateway(
+                actor, (await self._database_mover.choose_follower_near(region)).node
+            )
 
     async def _move_registry(self, node: str) -> None:
         """Have the routing actor replace this registry, after a short wait for database changes in progress.
@@ -190,20 +187,30 @@ class NodeEvacuator:
         log.write_log_event(log.LogEvent("state", f"moving the registry off node {node[:8]}"))
         await self._cluster.actor_proxy(Routing, ROUTING_ACTOR_NAME).replace_registry(node)
 
+    def _check_has_other_node(self, allowed_regions: Sequence[str]) -> None:
+        if not self._follower_node_monitor.has_node_in(allowed_regions):
+            raise Unreachable(
+                f"its data must stay in {', '.join(allowed_regions)}", "raylite has no other node there"
+            )
+
     async def _move_dedicated_actor(self, actor: str, node: str) -> None:
         entry, destination = self._database_entry_store.find_active_database(database_of_actor(actor)), ""
+        self._check_has_other_node(entry.allowed_regions if entry else ())
         if (
             entry is not None
             and actor == primary_actor_name(entry.name)
             and node in self._follower_node_monitor.draining_node_ids
         ):
-            destination = (await self._choose_follower_near_region(entry.region)).node
-            await self._prefetch_database_file_to_node(entry, destination)
+            destination = (
+                await self._database_mover.choose_follower_near(entry.region, entry.allowed_regions)
+            ).node
+            await self._database_mover.prefetch_to_node(entry, destination)
         if node in self._follower_node_monitor.draining_node_ids:  # the drain may have been undone meanwhile
             await self._database_mover.relocate_dedicated_actor(actor, node, destination)
 
     async def _evacuate_and_stop_host(self, host: HostSupervisor) -> None:
         """Move all primaries and replicas out of a host actor, the busiest first, and then stop that actor."""
+        self._check_has_other_node(host.group.allowed_regions)
         if not host.is_draining:
             await host.refresh_host_node()
             return
@@ -223,46 +230,11 @@ class NodeEvacuator:
             return
         if actor == primary_actor_name(entry.name):
             node = await self._database_mover.choose_target_node(actor, source)
-            await self._prefetch_database_file_to_node(entry, node)
+            await self._database_mover.prefetch_to_node(entry, node)
         if source.is_draining:
             await self._database_mover.move_actor_to_another_host(
                 actor, source, node, limits.DRAIN_TRANSACTION_SECONDS
             )
-
-    async def _prefetch_database_file_to_node(self, entry: DatabaseEntry, node: str) -> None:
-        """Download a database's file to the node that its primary will move to, while the old primary serves.
-
-        Raises an `Error` if the move must wait: the download failed, or the primary's current node may hold the
-        only evidence of a lost write.
-        """
-        actor, state = primary_actor_name(entry.name), ""
-        primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor)
-        with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log
-            state = (await primary.status()).state
-            if state != PRIMARY_BLOCKED_STATE:
-                await primary.flush_to_cold_storage()
-        if state == PRIMARY_BLOCKED_STATE:  # a primary elsewhere would open without the missing write
-            raise Unreachable(
-                actor, "its node may hold the only evidence of a lost write. See `raylite status`"
-            )
-        sites = await self._follower_node_monitor.available_follower_locations(cached=True)
-        if name := next((site.follower for site in sites if site.node == node), ""):
-            follower = self._cluster.actor_proxy(
-                Follower, name, seconds=limits.NODE_DRAIN_DB_COPY_TIMEOUT_SECONDS
-            )
-            await follower.prefetch_database_file(entry.database_id)
-
-    async def _choose_follower_near_region(self, region: str) -> FollowerLocation:
-        """Return the location of a follower on a node that is not draining, as near to `region` as possible."""
-        sites = [*await self._follower_node_monitor.available_follower_locations()]
-        if not sites:
-            raise Unreachable("the other nodes", "none of them runs a follower yet")
-        regions = [site.region for site in sites]
-        near = region if region in regions else self._settings.regions.nearest(region, regions)
-        sites = [site for site in sites if site.region == near] or sites
-        best = min(site.suitability for site in sites)
-        sites = [site for site in sites if site.suitability is best]
-        return sites[int(machine.current_machine.random() * len(sites))]
 
 
 def _evacuation_order_of_actor(actor: str) -> int:

@@ -18,8 +18,10 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.placement.followers import choose_followers
+from raylite.policies.placement.location import follower_regions
 from raylite.policies.quorum import Member, Members, is_quorum
 from raylite.policies.regions import Regions
+from raylite.policies.system import FollowerLocation
 
 _BOOTSTRAPPED_LOG_CACHE_SIZE = 4096
 """Number of new logs that are remembered, so that a database's first wake need not bootstrap its log again."""
@@ -42,6 +44,19 @@ class LogBootstrapper:
             _BOOTSTRAPPED_LOG_CACHE_SIZE
         )
 
+    async def follower_regions(self, entry: DatabaseEntry) -> tuple[str, ...]:
+        """Return the regions from which a database takes new followers, or () for any."""
+        with_nodes = await self._follower_node_monitor.regions(cached=True)
+        return follower_regions(entry, with_nodes, self._region_coordinates)
+
+    async def candidate_followers(
+        self, entry: DatabaseEntry, *, cached: bool = False
+    ) -> list[FollowerLocation]:
+        """Return the followers that may join a database. Start more if its regions have too few."""
+        return await self._follower_node_monitor.followers_within(
+            await self.follower_regions(entry), cached=cached
+        )
+
     async def create_initial_membership(self, entry: DatabaseEntry) -> Members:
         """Choose five followers for a database, and ask each to join it as a member.
 
@@ -50,7 +65,7 @@ class LogBootstrapper:
         Raises:
             Unreachable: Fewer than five followers can join.
         """
-        present = await self._follower_node_monitor.available_follower_locations(cached=True)
+        present = await self.candidate_followers(entry, cached=True)
         silent: set[str] = set()
         while True:
             left = [site for site in present if site.follower not in silent]
@@ -63,13 +78,14 @@ class LogBootstrapper:
                 await (
                     self._follower_node_monitor.check_nodes_and_start_followers()
                 )  # it starts the followers that replace the draining ones
-            present = await self._follower_node_monitor.available_follower_locations()
+            present = await self.candidate_followers(entry)
             usable = sum(site.follower not in silent for site in present)
             if usable < limits.FOLLOWERS:
+                where = ", ".join(await self.follower_regions(entry))
                 raise Unreachable(
                     f"the followers of database {entry.name!r}",
                     f"a new or recovered database needs {limits.FOLLOWERS} followers that respond and have free "
-                    f"disk space, but raylite found only {usable}",
+                    f"disk space, but raylite found only {usable}{where and f' in {where}'}",
                     "Run `raylite status` to find followers that are down or have a full disk, then try again.",
                 )
 
@@ -88,19 +104,23 @@ class LogBootstrapper:
         ]
 
     async def choose_replacement_follower(
-        self, database_id: str, near: str, beside: Sequence[str], without: Sequence[str]
+        self,
+        database_id: str,
+        near: str,
+        beside: Sequence[str],
+        without: Sequence[str],
+        within: tuple[str, ...] = (),
     ) -> str:
         """Return a follower to replace a database's member, preferably close to the region `near`, or "".
 
         `beside` names the followers that stay, and `without` those that must not be chosen. If that excludes
-        every follower, one is first started on an unused node.
+        every follower, one is first started on an unused node. `within` limits the follower's region.
         """
         excluded = {*beside, *without}
         if all(
-            site.follower in excluded
-            for site in await self._follower_node_monitor.available_follower_locations()
+            site.follower in excluded for site in await self._follower_node_monitor.followers_within(within)
         ):
-            await self._follower_node_monitor.start_follower_on_unused_node()
+            await self._follower_node_monitor.start_follower_on_unused_node(within)
         stay = [
             site
             for site in await self._follower_node_monitor.followers_on_live_nodes(cached=True)
@@ -108,7 +128,7 @@ class LogBootstrapper:
         ]
         left = [
             site
-            for site in await self._follower_node_monitor.available_follower_locations(cached=True)
+            for site in await self._follower_node_monitor.followers_within(within, cached=True)
             if site.follower not in excluded
         ]
         chosen = choose_followers(database_id, left, near, self._region_coordinates, 1, stay)

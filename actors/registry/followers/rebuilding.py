@@ -306,7 +306,7 @@ class DatabaseRebuilder:
         return Archive(RecoveryStagingStore(self._open_archive(database_id).store, database_id), database_id)
 
     def _open_archive(self, database_id: str) -> Archive:
-        return open_archive(self._settings.cold, self._settings.system_id, database_id)
+        return open_archive(self._settings, database_id)
 
     async def build_recovery_report(self) -> RecoveryReport:
         """Return the recovered databases with their recovery points."""

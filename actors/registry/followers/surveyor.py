@@ -13,6 +13,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.policies import limits
 from raylite.policies.errors import Error
+from raylite.policies.placement.location import sites_in
 from raylite.policies.placement.storage_nodes import (
     MAX_FOLLOWER_SPREAD_REQUEST,
     NO_EXTRA_FOLLOWER_NODES,
@@ -128,26 +129,56 @@ class FollowerNodeMonitor:
         draining = self.draining_node_ids
         return tuple(site for site in present if site.node not in draining)
 
-    async def expand_followers_to_more_nodes(self) -> list[str]:
+    async def expand_followers_to_more_nodes(
+        self, region_sets: Collection[tuple[str, ...]] = ()
+    ) -> list[str]:
         """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers' names.
 
-        Raises an `Error` if that fails.
+        Each of `region_sets` holds all followers of some database. Raises an `Error` if that fails.
         """
         before = {site.follower for site in await self.followers_on_live_nodes()}
         await self._start_followers_on_more_nodes(MAX_FOLLOWER_SPREAD_REQUEST)
+        for regions in region_sets:
+            await self._start_followers_on_more_nodes(ExtraFollowerNodeRequest(within_regions=regions))
         return [
             site.follower for site in await self.available_follower_locations() if site.follower not in before
         ]
 
-    async def start_follower_on_unused_node(self) -> None:
+    async def start_follower_on_unused_node(self, within: tuple[str, ...] = ()) -> None:
         """Start a replacement follower on a usable node that has no follower yet, if there is such a node.
 
-        Raises an `Error` if a request to the cluster fails.
+        `within` limits the node's region. Raises an `Error` if a request to the cluster fails.
         """
-        if self._usable_nodes_without_followers():
-            held = {site.node for site in self.follower_locations if site.node in self._live_nodes_by_id}
+        if any(not within or node.region in within for node in self._usable_nodes_without_followers()):
+            held = {
+                site.node
+                for site in sites_in(self.follower_locations, within)
+                if site.node in self._live_nodes_by_id
+            }
             count = sum(self._live_nodes_by_id[node].suitability < NodeSuitability.EXCLUDED for node in held)
-            await self._start_followers_on_more_nodes(ExtraFollowerNodeRequest(wanted_node_count=count + 1))
+            await self._start_followers_on_more_nodes(
+                ExtraFollowerNodeRequest(wanted_node_count=count + 1, within_regions=within)
+            )
+
+    async def followers_within(
+        self, regions: tuple[str, ...], *, cached: bool = False
+    ) -> list[FollowerLocation]:
+        """Return the available followers in `regions`, or all for (). First start more there if they are too few."""
+        found = sites_in(await self.available_follower_locations(cached=cached), regions)
+        if regions and len(found) < limits.FOLLOWERS:
+            usable = [
+                *await self.regions(),
+                *(node.region for node in self._usable_nodes_without_followers()),
+            ]
+            if not {*regions}.isdisjoint(usable):
+                await self._start_followers_on_more_nodes(ExtraFollowerNodeRequest(within_regions=regions))
+            found = sites_in(await self.available_follower_locations(cached=True), regions)
+        return found
+
+    def has_node_in(self, regions: Collection[str]) -> bool:
+        """Return whether one of `regions` had a node for new actors at the last refresh. () means any region."""
+        usable = self._simulated_regions or [node.region for node in self._cached_nodes_eligible_for_actors]
+        return not regions or any(one in regions for one in usable)
 
     async def ensure_followers_in_regions(self, regions: Collection[str]) -> None:
         """Start a follower in each of these regions in which raylite has no node yet, if possible. Never raises."""
@@ -186,7 +217,7 @@ class FollowerNodeMonitor:
         )
 
     async def _start_followers_on_more_nodes(self, growth: ExtraFollowerNodeRequest) -> None:
-        if not self._simulated_regions:
+        if not self._simulated_regions or growth.within_regions:
             async with self._disk_scan_lock:
                 await self._scan_disks_and_start_followers(growth, spare=False)
 

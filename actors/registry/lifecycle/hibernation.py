@@ -66,7 +66,8 @@ class Hibernator:
         return await self.hibernate(
             entry,
             self.hibernate_after_seconds,
-            compacts=self.hibernate_after_seconds < 2 * limits.LOG_COMPACTION_DELAY_SECONDS,
+            compacts=self.hibernate_after_seconds
+            < limits.COLD_SEGMENT_SECONDS + 2 * limits.LOG_COMPACTION_DELAY_SECONDS,
         )
 
     async def hibernate(

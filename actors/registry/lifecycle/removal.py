@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
-from raylite.actors.cold import marker
+from raylite.actors.cold import encryption, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
@@ -16,6 +16,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.registry.catalogue.catalogue import Catalogue, DeletedDatabase, Tombstone
 from raylite.policies.catalogue import Fork
 from raylite.policies.errors import Error, NotAllowed, Unavailable
+from raylite.policies.jurisdictions import Jurisdiction, id_suffix_of
 from raylite.policies.limits import (
     COLD_RETENTION_CHECK_SECONDS,
     COLD_STORAGE_MAX_RETRY_SECONDS,
@@ -152,10 +153,15 @@ class ColdStorageRemover:
 
         Failures are recorded in `last_error_message`.
         """
-        problems: list[str] = []
         self._is_store_unavailable = False
+        problems = [await self._remove_from_store(one) for one in self._settings.cold_stores]
+        self.last_error_message = "; ".join(filter(None, problems))
+
+    async def _remove_from_store(self, jurisdiction: Jurisdiction) -> str:
+        """Remove the expired data in one store. Return an error message, or ""."""
+        problems: list[str] = []
         try:
-            store = await asyncio.to_thread(self._open_cold_store)
+            store = await asyncio.to_thread(self._open_cold_store, jurisdiction)
             now = await asyncio.to_thread(store.now)
             skew = now - self._get_unix_time_us() / 1e6
             if abs(skew) > MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS:
@@ -175,14 +181,14 @@ class ColdStorageRemover:
                         "conflicting history of the catalogue. See docs/operations/recovery.md"
                     )
                 elif settled_at is not None:
-                    await self._tombstone_abandoned_forks(store, settled_at)
+                    await self._tombstone_abandoned_forks(store, jurisdiction, settled_at)
                     until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
-                    due = await self._catalogue.tombstone_ids(until_us)
+                    due = _ids_in(jurisdiction, await self._catalogue.tombstone_ids(until_us))
                     problems += [await self._remove_expired_objects(store, one, settled_at) for one in due]
         except Error as error:
-            self._is_store_unavailable = isinstance(error, Unavailable)
+            self._is_store_unavailable |= isinstance(error, Unavailable)
             problems.append(f"could not remove deleted databases from cold storage: {error.summary}")
-        self.last_error_message = "; ".join(one for one in problems if one)
+        return "; ".join(filter(None, problems))
 
     async def fork_deleted_database(self, former: DeletedDatabase, fork_id: str) -> Fork:
         """Create the archive of a new database, `fork_id`, from a deleted database's last state in cold storage.
@@ -200,7 +206,8 @@ class ColdStorageRemover:
             )
 
         def make() -> Fork:
-            archive = Archive(self._open_cold_store(), former.tombstone.database_id)
+            database_id = former.tombstone.database_id
+            archive = Archive(self._open_cold_store(self._settings.cold_store_of(database_id)), database_id)
             seconds = (self._get_unix_time_us() - former.tombstone.deleted_us) / 1e6
             held = archive.read_state() if seconds < self._settings.retention_seconds else None
             if held is None:
@@ -231,13 +238,21 @@ class ColdStorageRemover:
             return f"could not remove deleted database {database_id} from cold storage: {error.summary}"
         return ""
 
-    async def _tombstone_abandoned_forks(self, store: Store, now: float) -> None:
-        known = [*await self._catalogue.database_ids(), *await self._catalogue.tombstone_ids()]
+    async def _tombstone_abandoned_forks(self, store: Store, jurisdiction: Jurisdiction, now: float) -> None:
+        known = _ids_in(
+            jurisdiction, [*await self._catalogue.database_ids(), *await self._catalogue.tombstone_ids()]
+        )
         for one in sorted(await asyncio.to_thread(find_orphaned_forks, store, frozenset(known), now)):
             await self._catalogue.add_abandoned_fork_tombstone(one, self._get_unix_time_us())
             self._follower_data_remover.may_have_databases_to_drop = True
 
-    def _open_cold_store(self) -> Store:
-        store = self._open_store_at_location(self._settings.cold)
-        marker.check_owner_and_upgrade_format(store, self._settings.system_id)
-        return store
+    def _open_cold_store(self, jurisdiction: Jurisdiction) -> Store:
+        store = self._open_store_at_location(jurisdiction.cold)
+        owner = marker.check_owner_and_upgrade_format(store, self._settings.system_id)
+        marker.check_jurisdiction(store, owner, jurisdiction.name)
+        return encryption.unlock(store, owner)
+
+
+def _ids_in(jurisdiction: Jurisdiction, database_ids: list[str]) -> list[str]:
+    suffix = jurisdiction.id_suffix
+    return [one for one in database_ids if id_suffix_of(one) == suffix]

@@ -21,7 +21,12 @@ from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.errors import Error
-from raylite.policies.hosting import HostActorAssignments, HostActorLoadReport, PrimaryOrReplicaConfig
+from raylite.policies.hosting import (
+    HostActorAssignments,
+    HostActorLoadReport,
+    HostGroup,
+    PrimaryOrReplicaConfig,
+)
 from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.policies.quorum import majority
 from raylite.policies.restarts import RestartCause
@@ -85,7 +90,8 @@ class HostSupervisor:
     """
 
     def __init__(self, name: str, node: str, context: HostSupervisorDependencies) -> None:
-        self.name, self.region, self.node, self._dependencies = name, name.split(":")[1], node, context
+        self.group = HostGroup.of_host(name)
+        self.name, self.region, self.node, self._dependencies = name, self.group.region, node, context
         self.max_hosted_actors, self.has_unstoppable_actor, self.has_applied_full_assignments = (
             0,
             False,
@@ -104,8 +110,9 @@ class HostSupervisor:
 
     @property
     def is_draining(self) -> bool:
-        """Whether the host actor runs on a draining node."""
-        return self.node in self._dependencies.follower_node_monitor.draining_node_ids
+        """Whether the host actor runs on a draining node, and its guests have another node to move to."""
+        monitor = self._dependencies.follower_node_monitor
+        return self.node in monitor.draining_node_ids and monitor.has_node_in(self.group.allowed_regions)
 
     @property
     def is_about_to_stop(self) -> bool:

@@ -19,7 +19,7 @@ from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import SpawnTaskCallback
 from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.hosting import HostActorLoadReport, host_actor_name
+from raylite.policies.hosting import HostActorLoadReport, HostGroup
 from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.placement.hosts import (
     HostActorOccupancy,
@@ -118,7 +118,9 @@ class HostPool:
         self.notify_slot_waiters()
 
     @contextlib.asynccontextmanager
-    async def reserve_host_actor_slot(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
+    async def reserve_host_actor_slot(
+        self, actor: str, group: HostGroup, node: str = ""
+    ) -> AsyncGenerator[str]:
         """Reserve a slot in a host actor for a primary or replica, and yield the host actor's name.
 
         The caller commits the placement inside the `with` block. A host actor on `node` is preferred or,
@@ -128,14 +130,14 @@ class HostPool:
             Overloaded: The region's host actors are full of databases that are in use.
             Unreachable: No host actor of the region responds.
         """
-        in_region = await self._nodes_in_region(region)
+        in_region = await self._nodes_in_region(group.region)
         is_primary, began = actor == primary_actor_name(database_of_actor(actor)), boottime()
         while True:
-            loads = self._host_occupancies_in_region(region)
+            loads = self._host_occupancies(group)
             if needs_another_host_actor(
                 [one for one in loads if not self[one.name].is_about_to_stop], for_primary=is_primary
             ):
-                self._start_host(region, in_region)
+                self._start_host(group, in_region)
             last_node = self._last_node_by_closed_actor.get(actor, "")
             if (
                 host := choose_host_actor(loads, node)
@@ -143,14 +145,14 @@ class HostPool:
                 else choose_host_for_waking_database(loads, last_node)
             ):
                 break
-            await self._wait_for_free_host_slot(actor, region, boottime() - began)
+            await self._wait_for_free_host_slot(actor, group, boottime() - began)
         with self._awake_databases.reserve_host_actor_slot(actor, host):
             yield host
 
     async def has_room_on_another_host(self, host: HostSupervisor) -> bool:
         """Return whether another host actor in the same region has a free slot, or a new one can be started."""
-        nodes, loads = await self._nodes_in_region(host.region), self._host_occupancies_in_region(host.region)
-        can_start = self._choose_node_for_new_host(host.region, nodes) is not None
+        nodes, loads = await self._nodes_in_region(host.region), self._host_occupancies(host.group)
+        can_start = self._choose_node_for_new_host(host.group, nodes) is not None
         return can_start or any(
             one.name != host.name and one.primary_and_replica_count < (one.max_primaries_and_replicas or 1)
             for one in loads
@@ -166,34 +168,32 @@ class HostPool:
         )
         return [one for one in nodes if one.region == region]
 
-    def _choose_node_for_new_host(self, region: str, nodes: list[Node]) -> str | None:
+    def _choose_node_for_new_host(self, group: HostGroup, nodes: list[Node]) -> str | None:
         ids, head = [one.id for one in nodes], next((one.id for one in nodes if one.head), "")
-        staying = [one for one in self._host_occupancies_in_region(region) if not self[one.name].is_draining]
+        staying = [one for one in self._host_occupancies(group) if not self[one.name].is_draining]
         return choose_node_for_host_actor(staying, ids, self._settings.config.hosts_per_node, head)
 
-    def _host_occupancies_in_region(self, region: str) -> list[HostActorOccupancy]:
-        return [one.actor_count_and_capacity for one in self._supervisors.values() if one.region == region]
+    def _host_occupancies(self, group: HostGroup) -> list[HostActorOccupancy]:
+        return [one.actor_count_and_capacity for one in self._supervisors.values() if one.group == group]
 
-    def _start_host(self, region: str, nodes: list[Node]) -> None:
-        node = self._choose_node_for_new_host(region, nodes)
+    def _start_host(self, group: HostGroup, nodes: list[Node]) -> None:
+        node = self._choose_node_for_new_host(group, nodes)
         if node is not None:
             name = next(
-                name
-                for number in count()
-                if (name := host_actor_name(region, number)) not in self._supervisors
+                name for number in count() if (name := group.host_name(number)) not in self._supervisors
             )
             self._supervisors[name] = HostSupervisor(name, node, self._supervisor_dependencies)
 
-    async def _wait_for_free_host_slot(self, actor: str, region: str, waited_seconds: float) -> None:
-        loads, changed = self._host_occupancies_in_region(region), self._capacity_changed_event
+    async def _wait_for_free_host_slot(self, actor: str, group: HostGroup, waited_seconds: float) -> None:
+        loads, changed = self._host_occupancies(group), self._capacity_changed_event
         if all(one.max_primaries_and_replicas for one in loads) and waited_seconds >= _FREE_SLOT_WAIT_SECONDS:
             raise Overloaded(
-                f"The hosts of region {region!r} are full, and none of their databases is idle.",
+                f"The hosts of region {group.region!r} are full, and none of their databases is idle.",
                 sum(one.primary_and_replica_count for one in loads),
                 "Try again later, add a node, or raise host_capacity, hosts_per_node or the limit on open files.",
             )
         if waited_seconds >= limits.ACTOR_START_TIMEOUT_SECONDS:
-            raise Unreachable(actor, f"no host in region {region!r} is ready to run it")
+            raise Unreachable(actor, f"no host in region {group.region!r} is ready to run it")
         for one in loads:
             if (
                 one.max_primaries_and_replicas

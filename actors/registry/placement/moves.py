@@ -1,4 +1,4 @@
-"""Moves an active database between a host and dedicated actors, out of a host that must end, or off a draining node.
+"""Moves an active database between a host and dedicated actors, or to another host, node or region.
 
 A move is an ordinary takeover, and the catalogue's commit decides it. If the registry dies before the commit, its
 successor stops the new primary. If it dies afterwards, the successor stops the old one.
@@ -8,23 +8,30 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
+from raylite.actors.follower.follower import Follower
+from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
-from raylite.policies.hosting import PlacementMode
-from raylite.policies.system import database_of_actor, primary_actor_name
+from raylite.policies.hosting import HostGroup, PlacementMode
+from raylite.policies.placement.location import sites_in
+from raylite.policies.regions import Regions
+from raylite.policies.status import PRIMARY_BLOCKED_STATE
+from raylite.policies.system import FollowerLocation, database_of_actor, primary_actor_name
 
 PRIMARY_DRAIN_TIMEOUT_SECONDS: Final = 2.0
 """Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""
@@ -47,7 +54,10 @@ class DatabaseMover:
         reconciler: DatabaseActorReconciler,
         hosts: HostPool,
         cluster: Cluster,
+        monitor: FollowerNodeMonitor,
+        regions: Regions,
     ) -> None:
+        self._follower_node_monitor, self._regions = monitor, regions
         self._database_entry_store, self._actor_reconciler, self._host_pool, self._cluster = (
             databases,
             reconciler,
@@ -99,7 +109,9 @@ class DatabaseMover:
             if entry is None or entry.primary_host_actor:
                 return False
             node = (await self._cluster.actor_process_state(actor)).node
-            async with self._host_pool.reserve_host_actor_slot(actor, entry.region, node) as host:
+            async with self._host_pool.reserve_host_actor_slot(
+                actor, HostGroup(entry.region, entry.allowed_regions), node
+            ) as host:
                 if not await self._drain_primary_queries(entry):
                     return False
                 await self._database_entry_store.commit_entry(
@@ -176,7 +188,7 @@ class DatabaseMover:
         """
         async with (
             self._database_entry_store.lock_database_name(database_of_actor(actor)),
-            self._host_pool.reserve_host_actor_slot(actor, source.region) as host,
+            self._host_pool.reserve_host_actor_slot(actor, source.group) as host,
         ):
             return self._host_pool[host].node
 
@@ -192,13 +204,103 @@ class DatabaseMover:
             entry = self._database_entry_store.find_active_database(name)
             if entry is None or entry.hosts_by_actor.get(actor) != source.name:
                 return
-            async with self._host_pool.reserve_host_actor_slot(actor, source.region, node) as host:
+            async with self._host_pool.reserve_host_actor_slot(actor, source.group, node) as host:
                 if actor == primary_actor_name(name):
                     await self._drain_primary_with_retries(entry, seconds)
                 await self._database_entry_store.commit_entry(
                     entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
                 )
             await self._actor_reconciler.reconcile(name)
+
+    async def move_primary_to_region(self, seen: DatabaseEntry) -> None:
+        """Move an active database's primary to the region `seen.moving_to`, and wait until it is open.
+
+        The destination downloads the database first. Raises an `Error` if the move must be tried again, for example
+        because a transaction stays open.
+        """
+        actor, group = primary_actor_name(seen.name), HostGroup(seen.moving_to, seen.allowed_regions)
+        source = (await self._cluster.actor_process_state(seen.primary_host_actor or actor)).node
+        if await self._has_arrived(seen, source):
+            return
+        node = (await self.choose_follower_near(group.region, (group.region,))).node
+        if seen.primary_host_actor:
+            async with (
+                self._database_entry_store.lock_database_name(seen.name),
+                self._host_pool.reserve_host_actor_slot(actor, group) as host,
+            ):
+                node = self._host_pool[host].node or node
+        if node != source:
+            await self.prefetch_to_node(seen, node)
+        async with self._database_entry_store.lock_and_get_current_entry(seen) as entry:
+            if entry.moving_to != group.region:
+                return
+            moved = msgspec.structs.replace(entry, region=group.region)
+            if entry.state is not DatabaseState.ACTIVE:
+                await self._database_entry_store.commit_entry(moved)
+                return
+            async with contextlib.AsyncExitStack() as stack:
+                if entry.primary_host_actor:
+                    host = await stack.enter_async_context(
+                        self._host_pool.reserve_host_actor_slot(actor, group, node)
+                    )
+                    moved = moved.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
+                if not await self._drain_primary_queries(entry):
+                    raise Unreachable(
+                        actor, "the move waits for an open transaction, a cursor or a long query"
+                    )
+                moved = await self._database_entry_store.commit_entry(moved)
+            if not moved.primary_host_actor:
+                await self._actor_reconciler.relocate_dedicated_actor(moved, actor, "", node)
+            await self._actor_reconciler.reconcile(seen.name)
+        await self._cluster.actor_proxy(
+            Primary, actor, host=moved.primary_host_actor, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
+        ).wait_until_started()
+
+    async def _has_arrived(self, entry: DatabaseEntry, node: str) -> bool:
+        """A dedicated primary runs outside its recorded region after a failover or an interrupted move."""
+        if entry.region != entry.moving_to or entry.primary_host_actor:
+            return entry.region == entry.moving_to
+        status = await self._cluster.actor_proxy(Primary, primary_actor_name(entry.name)).status()
+        sites = sites_in(self._follower_node_monitor.follower_locations, (entry.region,))
+        return status.region == entry.region and any(site.node == node for site in sites)
+
+    async def prefetch_to_node(self, entry: DatabaseEntry, node: str) -> None:
+        """Download a database's file to the node that its primary will move to, while the old primary serves.
+
+        Raises an `Error` if the move must wait: the download failed, or the primary's current node may hold the
+        only evidence of a lost write.
+        """
+        actor, state = primary_actor_name(entry.name), ""
+        primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor)
+        with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log
+            state = (await primary.status()).state
+            if state != PRIMARY_BLOCKED_STATE:
+                await primary.flush_to_cold_storage()
+        if state == PRIMARY_BLOCKED_STATE:  # a primary elsewhere would open without the missing write
+            raise Unreachable(
+                actor, "its node may hold the only evidence of a lost write. See `raylite status`"
+            )
+        sites = await self._follower_node_monitor.available_follower_locations(cached=True)
+        if name := next((site.follower for site in sites if site.node == node), ""):
+            follower = self._cluster.actor_proxy(
+                Follower, name, seconds=limits.NODE_DRAIN_DB_COPY_TIMEOUT_SECONDS
+            )
+            await follower.prefetch_database_file(entry.database_id)
+
+    async def choose_follower_near(self, region: str, within: Sequence[str] = ()) -> FollowerLocation:
+        """Return the location of a follower on a node that is not draining, as near to `region` as possible."""
+        sites = sites_in(await self._follower_node_monitor.available_follower_locations(), within)
+        if not sites:
+            raise Unreachable(
+                f"the nodes in {', '.join(within)}" if within else "the other nodes",
+                "none of them runs a follower yet",
+            )
+        regions = [site.region for site in sites]
+        near = region if region in regions else self._regions.nearest(region, regions)
+        sites = [site for site in sites if site.region == near] or sites
+        best = min(site.suitability for site in sites)
+        sites = [site for site in sites if site.suitability is best]
+        return sites[int(machine.current_machine.random() * len(sites))]
 
     async def _drain_primary_with_retries(self, entry: DatabaseEntry, seconds: float) -> None:
         """Try for about `seconds`, and at least once, to drain a primary that must move in any case.

@@ -31,9 +31,10 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.config import Config
 from raylite.policies.errors import Error
-from raylite.policies.hosting import PlacementMode
+from raylite.policies.hosting import HostGroup, PlacementMode
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement.hosts import effective_placement_mode
+from raylite.policies.placement.location import only_allowed
 from raylite.policies.placement.replication import ReplicationMode, ReplicationSetting
 from raylite.policies.system import database_of_actor, primary_actor_name, replica_actor_name
 
@@ -86,6 +87,8 @@ class DatabaseActorReconciler:
         self._tracked_actors_by_database: dict[str, list[TrackedDatabaseActor]] = {}
         self._needs_reconcile_by_database: dict[str, bool] = {}
         self._error_message_by_database: dict[str, str] = {}
+        self.node_with_cloned_file: dict[str, str] = {}
+        """By database id, the node on which a new fork's primary should start."""
         self._reconcile_semaphore = asyncio.Semaphore(limits.MAX_DATABASES_RECONCILED_AT_ONCE)
         self._dedicated_actor_start_queue = ActorStartQueue(cluster, self.schedule_reconcile, spawn)
 
@@ -257,7 +260,11 @@ class DatabaseActorReconciler:
             with self._awake_databases.reserve_host_actor_slot(actor, ""):
                 yield entry
         else:
-            async with self._host_pool.reserve_host_actor_slot(actor, entry.region) as host:
+            async with self._host_pool.reserve_host_actor_slot(
+                actor,
+                HostGroup(entry.region, entry.allowed_regions),
+                self.node_with_cloned_file.get(entry.database_id, ""),
+            ) as host:
                 yield entry.with_host_actor_assignments({actor: host})
 
     async def _should_wake_in_dedicated_actors(
@@ -308,7 +315,9 @@ class DatabaseActorReconciler:
     async def start_hosted_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
         """Start a database's replica in a host actor of `region`, and return the updated catalogue entry."""
         actor = replica_actor_name(entry.name, region)
-        async with self._host_pool.reserve_host_actor_slot(actor, region) as host:
+        async with self._host_pool.reserve_host_actor_slot(
+            actor, HostGroup(region, entry.allowed_regions)
+        ) as host:
             entry = await self._database_entry_store.commit_entry(
                 entry.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
             )
@@ -359,7 +368,9 @@ class DatabaseActorReconciler:
             return False
         try:
             if actor == primary_actor_name(entry.name):
-                await self._cluster.start_primary(primary_config(entry))
+                await self._cluster.start_primary(
+                    primary_config(entry), node=self.node_with_cloned_file.get(entry.database_id, "")
+                )
             else:
                 await self._cluster.start_replica(entry, region_of_replica(actor))
         except BaseException:
@@ -420,7 +431,7 @@ def entry_with_added_replica_regions(entry: DatabaseEntry, regions: Iterable[str
     A region whose nodes are down keeps its replica.
     """
     replicas = ReplicationSetting.parse(entry.replication).wanted_replica_regions(
-        {*regions, *entry.replica_regions}
+        only_allowed({*regions, *entry.replica_regions}, entry.allowed_regions)
     )
     return msgspec.structs.replace(entry, replica_regions=replicas).with_host_actor_assignments(
         entry.hosts_by_actor

@@ -123,7 +123,11 @@ class ActorSupervisor:
                 return False
             async with self._lock_database_entry(entry) as found:
                 # Meanwhile the database may have hibernated or moved, or a move may have restarted the actor.
-                if found.host_actor_by_primary_or_replica.get(actor) != "" or found.is_hibernating:
+                if (
+                    found.host_actor_by_primary_or_replica.get(actor) != ""
+                    or found.is_hibernating
+                    or found.region != entry.region
+                ):
                     return False
                 if (await self._cluster.actor_process_state(actor)).pid != failure.process_state.pid:
                     return False

@@ -69,6 +69,14 @@ simulated_regions_option = click.option(
     help="Simulate these regions on this machine, as a comma-separated list of names.  "
     "[default: enam,weur,apac; if RAY_ADDRESS is set, the nodes' own region labels are used instead]",
 )
+jurisdictions_option = click.option(
+    "--jurisdiction",
+    "jurisdictions",
+    multiple=True,
+    metavar="NAME=REGIONS@LOCATION",
+    help="Define a jurisdiction: a set of regions with its own cold storage, such as eu=weur,eeur@s3://eu-bucket. "
+    "Repeat the option for every jurisdiction.  [default: the previous setting]",
+)
 simulate_wan_option = click.option(
     "--wan", is_flag=True, help="Add realistic network delays between the simulated regions."
 )

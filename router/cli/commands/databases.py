@@ -8,7 +8,8 @@ from typing import Final
 import click
 
 from raylite.policies import limits
-from raylite.policies.config import PLACEMENT_MODE_NAMES
+from raylite.policies.config import DURABILITY_NAMES, PLACEMENT_MODE_NAMES
+from raylite.policies.placement.location import LocationRequest
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.router.cli.commands.common import (
     UNKNOWN_REGION_HELP,
@@ -62,17 +63,41 @@ DEFAULT_LIST_LIMIT: Final = 100
     show_default=True,
     help="Where the database runs. See `raylite placement`.",
 )
+@click.option(
+    "--durability",
+    type=click.Choice(DURABILITY_NAMES),
+    help="Where the followers run. See `raylite durability`.  [default: the system's setting]",
+)
+@click.option(
+    "--jurisdiction", metavar="NAME", help="Store the database only in this jurisdiction, for good."
+)
+@click.option(
+    "--allowed-regions",
+    metavar="REGIONS",
+    help="Store the database only in these comma-separated regions, for good.",
+)
 @data_dir_option
 @json_option
 def create(
-    name: str, location: str, replication: str, mode: str, data_dir: Path | None, as_json: bool
+    name: str,
+    location: str,
+    replication: str,
+    mode: str,
+    durability: str | None,
+    jurisdiction: str | None,
+    allowed_regions: str | None,
+    data_dir: Path | None,
+    as_json: bool,
 ) -> None:
     """Create an empty database."""
     from raylite.router.cli.status import reports
 
     with open_cli_session(data_dir) as session:
-        entry = session.create_database(name, location, replication, mode)
+        where = LocationRequest.parse(durability, allowed_regions, jurisdiction)
+        entry = session.create_database(name, location, replication, mode, where)
         reports.print_databases([entry], as_json=as_json)
+        if warning := session.database_info(name).warning:
+            output.print_note(f"Warning: {warning}")
     for region in ReplicationSetting.parse(replication).regions_without_nodes(entry.replica_regions):
         output.print_note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
 

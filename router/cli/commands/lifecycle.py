@@ -14,6 +14,7 @@ from raylite.policies.config import PLACEMENT_MODE_NAMES, Config
 from raylite.router.cli.commands.common import (
     data_dir_option,
     json_option,
+    jurisdictions_option,
     open_cli_session,
     simulate_wan_option,
     simulated_regions_option,
@@ -47,6 +48,7 @@ from raylite.router.cli.printing.wording import count_with_noun
     "Give a folder that every node can access, or an s3://, gs:// or az:// URL. `off` disables cold storage.  "
     "[default: the previous setting, or the folder `cold` in the data directory]",
 )
+@jurisdictions_option
 @click.option(
     "--hibernate",
     default=limits.HIBERNATE_SECONDS,
@@ -94,6 +96,7 @@ def up(
     regions: str,
     wan: bool,
     cold: str,
+    jurisdictions: tuple[str, ...],
     hibernate: float,
     retention: float,
     mode: str | None,
@@ -120,7 +123,7 @@ def up(
     from raylite.actors.cluster.gateways import GatewayOptions
     from raylite.router.cli.lifecycle import cluster
 
-    overrides = parse_setting_overrides(assignments, mode)
+    overrides = parse_setting_overrides(assignments, mode, jurisdictions)
     is_default = click.get_current_context().get_parameter_source("hibernate") is ParameterSource.DEFAULT
     found = cluster.start_raylite_system(
         data_dir,

@@ -10,12 +10,14 @@ from raylite.policies import limits
 from raylite.router.cli.commands.common import (
     data_dir_option,
     json_option,
+    jurisdictions_option,
     open_cli_session,
     retention_after_recovery_option,
     simulate_wan_option,
     simulated_regions_option,
 )
 from raylite.router.cli.commands.help import Command, argument
+from raylite.router.cli.lifecycle.settings import parse_setting_overrides
 from raylite.router.cli.printing import output
 
 
@@ -39,6 +41,7 @@ from raylite.router.cli.printing import output
 @retention_after_recovery_option
 @simulated_regions_option
 @simulate_wan_option
+@jurisdictions_option
 @click.option(
     "--discard-followers",
     "discarded",
@@ -63,6 +66,7 @@ def recover(
     retention: float,
     regions: str,
     wan: bool,
+    jurisdictions: tuple[str, ...],
     discarded: str,
     gone: str,
     data_dir: Path | None,
@@ -90,10 +94,18 @@ def recover(
         if gone:
             raise click.UsageError("--gone requires the NAME of a database.")
         found = cluster.start_system_from_cold_storage(
-            data_dir, regions, cold, discarded, wan=wan, retention=retention
+            data_dir,
+            regions,
+            cold,
+            discarded,
+            wan=wan,
+            retention=retention,
+            overrides=parse_setting_overrides((), None, jurisdictions),
         )
         reports.print_system_recovery_report(found, as_json=as_json)
         return
+    if jurisdictions:
+        raise click.UsageError("--jurisdiction cannot be used with the NAME of a database.")
     if cold or retention or regions or wan or discarded:
         raise click.UsageError(
             "--cold, --retention, --regions, --wan and --discard-followers cannot be used with the NAME of a database."

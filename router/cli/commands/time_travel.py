@@ -13,6 +13,7 @@ from raylite.router.cli.commands.common import (
     data_dir_option,
     database_argument,
     json_option,
+    jurisdictions_option,
     open_cli_session,
     retention_after_recovery_option,
     simulate_wan_option,
@@ -20,6 +21,7 @@ from raylite.router.cli.commands.common import (
 )
 from raylite.router.cli.commands.help import Command, Group, argument
 from raylite.router.cli.exit_status import EXIT_FAILED
+from raylite.router.cli.lifecycle.settings import parse_setting_overrides
 from raylite.router.cli.printing import output
 
 timestamp_option = click.option(
@@ -144,7 +146,7 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     """Check that cold storage can restore a database.
 
     The command builds a temporary copy of the database from cold storage alone, and compares the copy with the live
-    database page by page. The primary's node needs free disk space for two copies of the database.
+    database page by page. The primary's node needs free disk space for one copy of the database.
 
     The exit status is 1 if the live database differs from the copy rebuilt from cold storage, or if either of the two
     is corrupt.
@@ -161,9 +163,15 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
 @argument(
     "place", "Where to store the backup: a folder, or an s3://, gs:// or az:// URL.", metavar="LOCATION"
 )
+@click.option(
+    "--jurisdiction",
+    default="",
+    metavar="NAME",
+    help="Back up this jurisdiction's databases, which other backups omit. LOCATION must lie in the jurisdiction.",
+)
 @data_dir_option
 @json_option
-def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
+def backup(place: str, jurisdiction: str, data_dir: Path | None, as_json: bool) -> None:
     """Back up all databases and verify the backup.
 
     The command copies the contents of cold storage to the backup location. The backup includes the time travel history
@@ -182,7 +190,7 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
                 f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
                 f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."
             )
-        found = back_up(place, data_dir)
+        found = back_up(place, data_dir, jurisdiction)
         output.print_table([msgspec.structs.asdict(one) for one in found], as_json=as_json)
     if any(one.problem for one in found):
         raise SystemExit(EXIT_FAILED)
@@ -201,15 +209,25 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
 @retention_after_recovery_option
 @simulated_regions_option
 @simulate_wan_option
+@jurisdictions_option
 @data_dir_option
 @json_option
 def restore(
-    place: str, cold: str, retention: float, regions: str, wan: bool, data_dir: Path | None, as_json: bool
+    place: str,
+    cold: str,
+    retention: float,
+    regions: str,
+    wan: bool,
+    jurisdictions: tuple[str, ...],
+    data_dir: Path | None,
+    as_json: bool,
 ) -> None:
     """Restore all databases from a backup and start raylite.
 
     The command copies the backup into cold storage, rebuilds every database from that copy, and starts raylite. The
     data directory must be empty. The backup is not modified.
+
+    First copy each jurisdiction's backup with `raylite cold copy`, and give that copy with --jurisdiction.
 
     To return one database to an earlier state, use `raylite time-travel restore`.
     """
@@ -217,7 +235,16 @@ def restore(
     from raylite.router.cli.status import reports
 
     reports.print_system_recovery_report(
-        restored(place, data_dir, regions, cold, wan=wan, retention=retention), as_json=as_json
+        restored(
+            place,
+            data_dir,
+            regions,
+            cold,
+            wan=wan,
+            retention=retention,
+            overrides=parse_setting_overrides((), None, jurisdictions),
+        ),
+        as_json=as_json,
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,7 +12,7 @@ import msgspec
 
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.primaries import for_each_primary
-from raylite.actors.cold import marker, names
+from raylite.actors.cold import encryption, marker, names
 from raylite.actors.cold.backup import BackupVerification, copy_store, verify_backup
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.store import Store
@@ -26,11 +26,19 @@ from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
-from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, retention_days_to_seconds
+from raylite.policies.jurisdictions import find_jurisdiction, id_suffix_of
+from raylite.policies.system import (
+    REGION_OF_UNLABELLED_NODES,
+    REGISTRY_ACTOR_NAME,
+    REGISTRY_DATABASE_NAME,
+    retention_days_to_seconds,
+)
 from raylite.router.cli.lifecycle import cluster
+from raylite.router.cli.printing import output
 from raylite.router.cli.printing.progress import transfer_progress_bar
 from raylite.router.client import api
 from raylite.router.client.moments import format_time_us
+from raylite.router.client.regions import node_region
 from raylite.router.execution.background import background
 from raylite.router.features.files.transfer.common import Step
 
@@ -57,7 +65,7 @@ class BackupResult(msgspec.Struct, frozen=True):
     problem: str
 
 
-def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
+def back_up(place: str, data_dir: Path | None, jurisdiction: str = "") -> list[BackupResult]:
     """Copy cold storage to the backup at `place`, then verify the backup by restoring each database from it alone."""
     settings = api.settings()
     if not settings.cold:
@@ -65,18 +73,35 @@ def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
             "making a backup while cold storage is disabled",
             "To enable cold storage, run `raylite down`, then `raylite up --cold` with a folder or URL.",
         )
-    source, target = open_store(settings.cold), _open_backup_store(place, settings.cold)
+    chosen = (
+        find_jurisdiction(settings.config.jurisdictions, jurisdiction)
+        if jurisdiction
+        else settings.cold_stores[0]
+    )
+    if (
+        jurisdiction
+        and not settings.simulated_region_names
+        and node_region(REGION_OF_UNLABELLED_NODES) not in chosen.regions
+    ):
+        raise NotAllowed(
+            f"backing up the jurisdiction {jurisdiction!r} from a node outside it",
+            f"The verification writes temporary files. Run the command on a node in {' or '.join(chosen.regions)}.",
+        )
+    source, target = open_store(chosen.cold), _open_backup_store(place, chosen.cold)
     marker.check_store_owner(source, settings.system_id)
+    encryption.check_key(source, marker.read_store_owner(source))
     with transfer_progress_bar("Backing up") as report_progress:
         report_progress(Step("uploading the latest writes", 0, 0))
         entries = background.run(list_databases(ray_calls.call))
+        entries = [one for one in entries if id_suffix_of(one.database_id) == chosen.id_suffix]
         registry_id = marker.read_store_owner(source).registry_id
         upload_problems = background.run(flush_to_cold_storage(ray_calls.call, entries, registry_id))
         copy_store(source, target, lambda done, size: report_progress(Step("copying objects", done, size)))
+        target = encryption.unlock(target, marker.read_store_owner(target))
         found: list[BackupResult] = []
         with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:
             for name, one in [
-                (REGISTRY_DATABASE_NAME, registry_id),
+                *([] if jurisdiction else [(REGISTRY_DATABASE_NAME, registry_id)]),
                 *((one.name, one.database_id) for one in entries),
             ]:
                 report_progress(Step(f"verifying {name}", len(found), len(entries) + 1))
@@ -89,6 +114,10 @@ def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
                     else verify_backup(target, one, Path(folder), READ_CONNECTION_EXTENSIONS)
                 )
                 found.append(_build_backup_result(name, proven, upload_problems.get(one, "")))
+    for other in () if jurisdiction else settings.cold_stores[1:]:
+        output.print_note(
+            f"The jurisdiction {other.name!r} needs its own backup, with --jurisdiction {other.name}."
+        )
     return found
 
 
@@ -139,13 +168,20 @@ def _build_backup_result(name: str, one: BackupVerification, upload_problems: st
 
 
 def restore(
-    place: str, data_dir: Path | None, regions: str, cold: str, *, wan: bool, retention: float = 0.0
+    place: str,
+    data_dir: Path | None,
+    regions: str,
+    cold: str,
+    *,
+    wan: bool,
+    retention: float = 0.0,
+    overrides: Mapping[str, float | str] | None = None,
 ) -> cluster.RecoveredSystem:
     """Copy the backup at `place` into the cold storage of an empty data directory, and start a system from it."""
     retention_days_to_seconds(retention)  # validate before the long copy
     path = data_directory(data_dir)
     for store in (cold, place):
-        data_format.check_stored_format_versions(path, store)
+        data_format.check_stored_format_versions(path, store, needs_key=store != place)
     if cluster.find_running_cluster(path) is not None:
         raise NotAllowed(
             f"Restoring into the data directory of a running system ({path})",
@@ -157,11 +193,13 @@ def restore(
         held.system_record is None and not held.journals
     ):  # otherwise `recover` resumes, or reports why it cannot
         source = _open_backup_store(place, own)
-        marker.read_store_owner(source)
+        marker.check_jurisdiction(source, marker.read_store_owner(source), "")
         with transfer_progress_bar("Restoring the backup") as report_progress:
             copy_store(
                 source,
                 open_store(own),
                 lambda done, size: report_progress(Step("copying objects", done, size)),
             )
-    return cluster.start_system_from_cold_storage(data_dir, regions, cold, "", wan=wan, retention=retention)
+    return cluster.start_system_from_cold_storage(
+        data_dir, regions, cold, "", wan=wan, retention=retention, overrides=overrides
+    )

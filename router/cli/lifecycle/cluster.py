@@ -226,7 +226,14 @@ def _cluster_details_for_display(
 
 
 def start_system_from_cold_storage(
-    data_dir: Path | None, regions: str, cold: str, discarded: str, *, wan: bool, retention: float = 0.0
+    data_dir: Path | None,
+    regions: str,
+    cold: str,
+    discarded: str,
+    *,
+    wan: bool,
+    retention: float = 0.0,
+    overrides: Mapping[str, float | str] | None = None,
 ) -> RecoveredSystem:
     """Start a raylite system as `raylite up` does, but rebuild its databases from cold storage alone.
 
@@ -245,6 +252,7 @@ def start_system_from_cold_storage(
             wan=wan,
             cold=cold,
             discarded=discarded,
+            overrides=overrides,
             retention_seconds=kept,
         )
         return system.fetch_recovery_report(settings)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from raylite.policies.config import check_setting
 from raylite.policies.errors import ParameterError
@@ -13,9 +13,9 @@ _BYTE_SIZE_PATTERN = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_BYTES_PER_UNIT)}
 
 
 def parse_setting_overrides(
-    assignments: Iterable[str], placement: str | None = None
+    assignments: Iterable[str], placement: str | None = None, jurisdictions: Sequence[str] = ()
 ) -> dict[str, float | str]:
-    """Return the settings that `--set NAME=VALUE` and `--placement` give, by setting name.
+    """Return the settings that `--set NAME=VALUE`, `--placement` and `--jurisdiction` give, by setting name.
 
     If `--set` names a setting several times, the last value wins.
 
@@ -23,6 +23,8 @@ def parse_setting_overrides(
         ParameterError: A value is invalid, or `--placement` contradicts `--set placement=...`.
     """
     overrides: dict[str, float | str] = {}
+    if jurisdictions:
+        assignments = [*assignments, f"jurisdictions={';'.join(jurisdictions)}"]
     for assignment in assignments:
         name, separator, text = (part.strip() for part in assignment.partition("="))
         if not separator:

@@ -106,6 +106,14 @@ def print_database_info(found: DatabaseInfo, starting: Collection[str], *, as_js
         )
     if found.placement != "auto":
         console.print(f"Placement: {found.placement}")
+    console.print(f"Durability: {found.durability}, survives {found.survives.summary}")
+    if found.allowed_regions:
+        console.print(f"Stored only in: {', '.join(found.allowed_regions)}")
+    if found.moving_to:
+        console.print(f"Moving to {found.moving_to}: {found.move_problem or found.move_step}")
+    for actor in found.actors:
+        for step in actor.progress:
+            console.print(f"{actor.actor} is {step}")
     if found.asleep:
         console.print("The database is hibernating. The next query wakes it.")
         return
@@ -200,6 +208,9 @@ def print_system_status(found: SystemStatus, *, as_json: bool) -> None:
     for restart in describe_restarts(found.restarts, time.time()):
         console.print(Text(to_printable_single_line(restart), style="yellow"))
     console.print(describe_fault_tolerance(found.tolerated_nodes))
+    has_several_nodes = len(found.nodes.held) > 1
+    for choice, survives in found.durability.items() if has_several_nodes else ():
+        console.print(f"Durability {choice}: a new database survives {survives.summary}.")
     for effect in describe_head_node_loss(found.head, found.tolerated_nodes):
         console.print(Text(to_printable_single_line(effect)))
     if found.crowded:

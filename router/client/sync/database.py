@@ -306,7 +306,7 @@ class Database(DatabaseOrSession):
             print("To undo the restore, restore to", restored.undo)
             ```
         """
-        return background.run(self._inner.restore(moment), self._admin_operation_timeout_seconds)
+        return background.run(self._inner.restore(moment), limits.LONG_OPERATION_SECONDS)
 
     def fork(self, name: str, moment: Moment | None = None, *, placement: str = "auto") -> Database:
         """Create an independent copy of the database, from its current state or from an earlier state.
@@ -337,7 +337,7 @@ class Database(DatabaseOrSession):
             assert db.prepare("SELECT count(*) AS n FROM orders").first("n") == 2
             ```
         """
-        seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
+        seconds = limits.LONG_OPERATION_SECONDS
         return Database(background.run(self._inner.fork(name, moment, placement=placement), seconds))
 
     def verify(self) -> Verified:
@@ -356,7 +356,7 @@ class Database(DatabaseOrSession):
             assert not db.verify().problems
             ```
         """
-        return run_read_only_coroutine(self._inner.verify(), self._admin_operation_timeout_seconds)
+        return run_read_only_coroutine(self._inner.verify(), limits.LONG_OPERATION_SECONDS)
 
     def span(self) -> TimeSpan:
         """Return the earliest and latest points in the database's history that `at`, `restore` and `fork` can use.
@@ -685,3 +685,32 @@ class Database(DatabaseOrSession):
             OutcomeUnknown: The registry did not confirm the change. It is safe to repeat the call.
         """
         background.run(self._inner.set_placement(placement), 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
+
+    def move(self, region: str) -> None:
+        """Move the primary to another region, together with the followers if the durability is `"region"`.
+
+        raylite copies first and then switches. Queries wait during the switch, and sessions and bookmarks stay valid.
+        The call returns when the move is finished. See [Data location](../guides/data-location.md).
+
+        Args:
+            region: A region that has a node.
+
+        Raises:
+            InvalidName: The region has no usable node.
+            NotAllowed: The database is restricted to other regions.
+            OutcomeUnknown: The move is not confirmed, or has been blocked for two minutes. It is safe to repeat.
+        """
+        background.run(self._inner.move(region), limits.LONG_OPERATION_SECONDS)
+
+    def set_durability(self, durability: str) -> None:
+        """Choose where the followers run, and wait until they are there. Queries continue meanwhile.
+
+        Args:
+            durability: `"region"` for the primary's region, so that a commit waits for no distant node, or
+                `"multi-region"`, which can survive the loss of a region.
+
+        Raises:
+            ParameterError: `durability` is neither value.
+            OutcomeUnknown: The change is not confirmed, or has been blocked for two minutes. It is safe to repeat.
+        """
+        background.run(self._inner.set_durability(durability), limits.LONG_OPERATION_SECONDS)

@@ -29,6 +29,7 @@ CALLS = {
     "restore": lambda db, bookmark: db.restore(bookmark),
     "fork": lambda db, _: db.fork("copy"),
     "verify": lambda db, _: db.verify(),
+    "relocate": lambda db, _: db.set_durability("region"),
     "span": lambda db, _: db.span(),
 }
 

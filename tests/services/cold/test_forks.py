@@ -181,7 +181,7 @@ def test_a_clone_that_nobody_takes_goes_after_a_while(
 
 
 def test_half_a_clone_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(snapshot: Snapshot, target: Path) -> None:
+    def full(snapshot: Snapshot, target: Path, _report) -> None:
         target.write_bytes(b"half of it" * 1000)
         raise StorageFull(str(target), "no room")
 
@@ -280,16 +280,16 @@ def test_verify_finds_a_page_that_is_not_what_was_written_and_leaves_nothing_beh
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def copied_wrongly(snapshot: Snapshot, target: Path, copied: Callable[[int], None]) -> None:
-        copy_to_file_and_close(snapshot, target, copied)
+        copy_byte_for_byte(snapshot, target, copied)
         with target.open("r+b") as file:
             file.seek(4096 + 4000)
             file.write(b"x")
 
-    copy_to_file_and_close = Snapshot.copy_to_file_and_close
+    copy_byte_for_byte = Snapshot.copy_byte_for_byte
 
     async def case(system: ColdSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
-        monkeypatch.setattr(Snapshot, "copy_to_file_and_close", copied_wrongly)
+        monkeypatch.setattr(Snapshot, "copy_byte_for_byte", copied_wrongly)
         assert (await primary.time_travel.verify_restore()).problems == (
             "page 2 differs from the copy restored from cold storage",
         )

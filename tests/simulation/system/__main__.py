@@ -17,9 +17,9 @@ from tests.simulation.system.run import HOSTED, Report, everything
 TOLD = ("acknowledged", "refused", "unknown")
 
 
-def played(scenario: Scenario, seed: int) -> Played:
+def played(scenario: Scenario, resident: bool, seed: int) -> Played:
     """The run of this seed."""
-    return play(seed, scenario)
+    return play(seed, scenario, resident=resident)
 
 
 def main() -> int:
@@ -34,6 +34,11 @@ def main() -> int:
     parser.add_argument("--log", type=Path, help="write all that happens in the first seed here")
     parser.add_argument("--defect", type=int, help="with this one of test_defects.py put back")
     parser.add_argument("--hosted", type=float, default=HOSTED, help="the share of seeds that use hosts")
+    parser.add_argument(
+        "--resident",
+        action="store_true",
+        help="add a restricted database, moves between regions and encryption",
+    )
     given = parser.parse_args()
     scenario = partial(everything, hosted_share=given.hosted)
     number: int | None = given.defect
@@ -43,7 +48,7 @@ def main() -> int:
         print(DEFECTS[number].what)
         DEFECTS[number].put_back(pytest.MonkeyPatch())
     if given.log or given.seeds == 1:
-        return _one(play(given.seed, scenario, log=given.log))
+        return _one(play(given.seed, scenario, log=given.log, resident=given.resident))
     return _many(given, scenario)
 
 
@@ -61,7 +66,7 @@ def _many(given: argparse.Namespace, scenario: Scenario) -> int:
     runs = changes = 0
     seeds = range(given.seed, given.seed + given.seeds)
     with multiprocessing.get_context("fork").Pool(given.processes) as pool:
-        for run in pool.imap_unordered(partial(played, scenario), seeds):
+        for run in pool.imap_unordered(partial(played, scenario, given.resident), seeds):
             if time.monotonic() - began > given.seconds:
                 break
             runs += 1

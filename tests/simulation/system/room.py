@@ -137,8 +137,8 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
         machine.current_machine, event_log.log_guest_failure = system.machine, system.guest_crashed
         vfs = Vfs(system.machine)
         apsw.connection_hooks.append(closed_with_its_process)
-        bucket = system.bucket
-        STORE_OPENERS_BY_SCHEME[ADDRESS.partition(":")[0]] = lambda _address, _seconds: bucket
+        buckets = system.buckets
+        STORE_OPENERS_BY_SCHEME[ADDRESS.partition(":")[0]] = lambda address, _seconds: buckets[address]
         await system.start()
         try:
             return await scenario(system)

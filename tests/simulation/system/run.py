@@ -13,6 +13,7 @@ import msgspec
 from tests.simulation.system.callers import Callers
 from tests.simulation.system.consumer import Consumer
 from tests.simulation.system.faults import HARMLESS, OF_HOSTS, WAKING, Faults
+from tests.simulation.system.residency import Resident, wander
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.watcher import Watcher
 from tests.simulation.system.workload import (
@@ -68,7 +69,7 @@ class Report(msgspec.Struct):
     changes: int
 
 
-async def everything(system: System, hosted_share: float = HOSTED) -> Report:
+async def everything(system: System, hosted_share: float = HOSTED) -> Report:  # noqa: PLR0912
     """The run of the system's seed; raises what is wrong."""
     chance = Random(f"plan {system.seed}")
     faults = Faults(system, Random(f"faults {system.seed}"))
@@ -103,6 +104,7 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
     watcher = Watcher(system, ledgers[0], calm=calm)
     consumer = Consumer(system, ledgers[0], rests=rests)
 
+    resident = Resident(system)
     async with asyncio.TaskGroup() as group:
 
         def use(who: str, region: str, work: Callable[[Driver], Coroutine[Any, Any, None]]) -> None:
@@ -145,6 +147,16 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
             use("operator", "enam", lambda driver: replace_followers(driver, "shop", names, operator, 2))
         if "moves" in steps:
             use("mover", "enam", lambda driver: move(driver, "shop", Random(f"mover {system.seed}"), 4))
+        if system.is_resident:
+            limits.MIN_BYTES_TO_REWIND_LIVE_COPY = 0
+            use("resident", "enam", resident.run)
+            if not calm and Random(f"wanders {system.seed}").random() < SHARE:
+                steps.append("changes region")
+                use(
+                    "wanderer",
+                    "enam",
+                    lambda driver: wander(driver, "shop", Random(f"wanderer {system.seed}")),
+                )
         if tenants:
             visitor = Random(f"tenants {system.seed}")
             use("visitor", "weur", lambda driver: visit_tenants(driver, tenants, visitor, 16))
@@ -156,6 +168,8 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:
 
     faults.end()
     await _until_well(system, ledgers)
+    if system.is_resident:
+        await resident.finish(2 * HEAL_SECONDS)
     await consumer.finish()
     await watcher.finish()
     await callers.check()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import os
 import traceback
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
@@ -20,7 +21,7 @@ from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS, Bucket
 from tests.unit.log_disk import Disk
 
-from raylite.actors.cold import marker
+from raylite.actors.cold import keys, marker
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.ownership import SEGMENT_FILE_SUFFIX
@@ -43,7 +44,8 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import DatabaseExists, Error, Unreachable
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
+from raylite.policies.jurisdictions import parse_jurisdictions
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
@@ -66,6 +68,7 @@ T = TypeVar("T")
 
 REGIONS = ("enam", "weur", "apac")
 NODES = 6
+JURISDICTIONS = f"east=weur,apac@{ADDRESS}-east;eu=weur@{ADDRESS}-eu"
 SYSTEM, REGISTRY_ID = "system", "0123456789abcdef0123456789abcdef"
 START_SECONDS = (0.05, 0.4)
 """How long an actor's process takes to come up."""
@@ -103,6 +106,7 @@ class Actor:
         self.name, self.make, self.node = name, make, node
         self.process: Process | None = None
         self.service: Any = None
+        self.within: Sequence[str] = ()
         self.up = asyncio.Event()
 
 
@@ -122,7 +126,11 @@ class System:
         cold: bool = True,
         rest_seconds: float = 0.0,
         config: Config = DEFAULT_CONFIG,
+        resident: bool = False,
     ) -> None:
+        self.is_resident = resident
+        if resident:
+            config = msgspec.structs.replace(config, jurisdictions=JURISDICTIONS)
         self.loop, self.seed, self.directory = loop, seed, directory
         self.network = loop.network
         self.nodes = {f"node-{n}": Node(f"node-{n}", REGIONS[n % 3]) for n in range(NODES)}
@@ -130,6 +138,9 @@ class System:
         self.actors: dict[str, Actor] = {}
         self.disks: dict[str, SyncedDisk] = {}
         self.bucket = Bucket(loop, machine.wall_seconds)
+        self.buckets = {ADDRESS: self.bucket} | {
+            one.cold: Bucket(loop, machine.wall_seconds) for one in parse_jurisdictions(config.jurisdictions)
+        }
         self.settings = Settings(
             SYSTEM,
             str(directory),
@@ -152,7 +163,13 @@ class System:
 
     async def start(self) -> None:
         """Founds a system: five followers have the registry's log, then the registry starts."""
-        marker.claim_store(self.bucket, marker.OwnerMarker(SYSTEM, REGISTRY_ID))
+        is_encrypted = self.is_resident and self.seed % 2 == 0
+        for one in self.settings.cold_stores:
+            bucket = self.buckets[one.cold or ADDRESS]
+            if is_encrypted:
+                os.environ[keys.KEY_VARIABLE] = "5a" * 32  # each seed has its own process
+                keys.accept_newest_operator_key(bucket)
+            marker.claim_store(bucket, marker.OwnerMarker(SYSTEM, REGISTRY_ID, is_encrypted, one.name))
         for node in self.nodes:
             self.start_follower(node)
         peers = self.driver("founder", "enam").peers
@@ -263,21 +280,30 @@ class System:
         """Each node has a disk of its own."""
         return msgspec.structs.replace(self.settings, data_dir=str(self.directory / node.name))
 
-    def somewhere(self, region: str, avoid: str = "", preferred: str = "") -> Node:
+    def somewhere(
+        self, region: str, avoid: str = "", preferred: str = "", within: Sequence[str] = ()
+    ) -> Node:
         """A node that is up: in that region if there is one, and not `avoid` if there is another."""
-        if preferred and self.nodes[preferred].up and preferred not in self.drains:
+        alive = [node for node in self.nodes.values() if node.up and (not within or node.region in within)]
+        if preferred and self.nodes[preferred] in alive and preferred not in self.drains:
             return self.nodes[preferred]
-        alive = [node for node in self.nodes.values() if node.up]
         alive = [node for node in alive if node.name not in self.drains] or alive
         if not alive:
             raise Unreachable("Ray", "no node is up")
         chosen = [node for node in alive if node.region == region and node.name != avoid]
         return self.loop.random.choice(chosen or [node for node in alive if node.name != avoid] or alive)
 
-    def begin(self, name: str, make: Callable[[Node, SimulatedSurroundings], object], node: Node) -> None:
+    def begin(
+        self,
+        name: str,
+        make: Callable[[Node, SimulatedSurroundings], object],
+        node: Node,
+        within: Sequence[str] = (),
+    ) -> None:
         """Starts an actor unless there is one of that name."""
         if name not in self.actors:
             self.actors[name] = Actor(name, make, node)
+            self.actors[name].within = within
             self._soon(self.loop.random.uniform(*self.start_seconds), name)
 
     def _soon(self, seconds: float, name: str) -> None:
@@ -288,7 +314,8 @@ class System:
         if self.actors.get(actor.name) is not actor or (actor.process and actor.process.alive):
             return
         if not actor.node.up and not actor.name.startswith("follower:"):
-            actor.node = self.somewhere(actor.node.region)
+            with contextlib.suppress(Unreachable):
+                actor.node = self.somewhere(actor.node.region, within=actor.within)
         if not actor.node.up:
             self._soon(1.0, actor.name)
             return
@@ -477,7 +504,8 @@ class SimulatedCluster:
         system.begin(
             name,
             lambda there, surroundings: Host(name, region, system.settings_on(there), surroundings, 1 << 20),
-            system.somewhere(region, avoid, node),
+            system.somewhere(region, avoid, node, within := HostGroup.of_host(name).allowed_regions),
+            within,
         )
 
     async def host_names(self):
@@ -492,7 +520,8 @@ class SimulatedCluster:
         system.begin(
             primary_actor_name(config.database),
             lambda node, surroundings: Primary(config, system.settings_on(node), surroundings),
-            system.somewhere(config.region, avoid, node),
+            system.somewhere(config.region, avoid, node, config.allowed_regions),
+            config.allowed_regions,
         )
 
     async def start_replica(
@@ -504,7 +533,8 @@ class SimulatedCluster:
         system.begin(
             replica_actor_name(entry.name, region),
             lambda node, surroundings: Replica(config, system.settings_on(node), surroundings),
-            system.somewhere(region, avoid),
+            system.somewhere(region, avoid, "", entry.allowed_regions),
+            entry.allowed_regions,
         )
 
     async def kill_actor(self, actor: str) -> None:
@@ -572,10 +602,23 @@ class SimulatedCluster:
         spare: bool,
         scope: JournalScanScope = DEFAULT_JOURNAL_SCAN_SCOPE,
     ) -> DiskScanResult:
-        """Start extra followers only for those that drain, because a simulated node that is down returns."""
+        """Start extra followers for those that drain, and in regions that need five. A node that is down returns."""
         system = self._system
         while spare and system.drains and len(staying := system.staying_sites) < limits.FOLLOWERS:
             used = Counter(site.node for site in staying)
+            system.start_follower(min(used, key=used.__getitem__), follower_actor_name(len(system.sites)))
+        within = scope.extra_node_request.within_regions
+        while (
+            0
+            < (
+                used := Counter(
+                    site.node
+                    for site in system.staying_sites
+                    if site.region in within and system.nodes[site.node].up
+                )
+            ).total()
+            < limits.FOLLOWERS
+        ):
             system.start_follower(min(used, key=used.__getitem__), follower_actor_name(len(system.sites)))
         return DiskScanResult(tuple(system.sites))
 

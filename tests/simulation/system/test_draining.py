@@ -59,6 +59,15 @@ def on_node(system, node=NODE):
     return sorted(name for name, actor in system.actors.items() if actor.node.name == node)
 
 
+async def start_drain(driver, node):
+    """Retry as `raylite.drain_node` does, because an earlier drain may be moving the registry."""
+    async with asyncio.timeout(60):
+        while True:
+            with contextlib.suppress(Unreachable):
+                return await ask(driver, "start_node_drain", node)
+            await asyncio.sleep(0.1)
+
+
 async def drained(driver, node=NODE, seconds=60.0):
     status, deadline = DrainStatus(node, problem="not checked"), boottime() + seconds
     while not status.done:
@@ -179,9 +188,9 @@ def test_nodes_drain_down_to_the_last_which_is_refused_and_undo_brings_one_back(
         *leaving, last = system.nodes
         async with writing(database):
             for node in leaving:
-                await ask(driver, "start_node_drain", node)
+                await start_drain(driver, node)
             with pytest.raises(NotAllowed, match="no other node"):
-                await ask(driver, "start_node_drain", last)
+                await start_drain(driver, last)
             await created(driver, "new", placement="shared")
             for node in leaving:
                 await drained(driver, node)

@@ -33,6 +33,7 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unreachable,
 )
+from raylite.policies.placement.location import LocationRequest
 from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 
@@ -122,12 +123,15 @@ def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
 
 def test_undelete_restores_every_setting() -> None:
     """A new column of `databases` fails this test until it is restored, or is listed as no setting."""
-    no_settings = {"id", "members", "replicas", "created_us", "state", "hosts"}
+    no_settings = {"id", "members", "replicas", "created_us", "state", "hosts", "moving_to"}
     settings = {"name": "shop", "region": "weur", "replication": "disabled", "placement": "dedicated"}
+    settings |= {"durability": "region", "allowed_regions": ""}  # test_location.py covers allowed regions
 
     async def use(system: System, driver: Driver) -> None:
         call = partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0)
-        await call("create", "shop", "weur", "", "disabled", "", None, "", "dedicated")
+        await call(
+            "create", "shop", "weur", "", "disabled", "", None, "", "dedicated", LocationRequest("region")
+        )
         await (await driver.connect("shop")).exec("CREATE TABLE t (n)")
         await call("delete", "shop")
         assert (await call("undelete", "shop")).primary_host_actor == ""

@@ -29,3 +29,9 @@ def test_a_seed_always_does_the_same_also_in_another_process() -> None:
         capture_output=True, text=True, check=True, timeout=500,
     )  # fmt: skip
     assert f"trace {here.trace & (1 << 64) - 1:016x}" in there.stdout
+
+
+@pytest.mark.parametrize("seed", [4, 5])
+def test_no_seed_breaks_residency(seed):
+    found = play(seed, everything, resident=True)
+    assert not found.error, "\n".join([*found.noted, found.error])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +12,8 @@ from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
 from raylite.policies.errors import ForeignDirectory, Unreachable
+from raylite.policies.regions import Regions
+from raylite.policies.system import Settings
 
 
 def test_idle_thread_exits_and_is_replaced_on_demand():
@@ -80,7 +81,7 @@ def test_marker_check_is_shared_until_it_expires(tmp_path, monkeypatch):
 
 def test_running_job_sends_no_request_after_the_fence(tmp_path):
     marker.claim_store(open_store(str(tmp_path)), marker.OwnerMarker("system"))
-    access = RevocableArchiveAccess(SimpleNamespace(cold=str(tmp_path), system_id="system"), "database")
+    access = RevocableArchiveAccess(Settings("system", "", b"", Regions(), cold=str(tmp_path)), "database")
 
     def job():
         store = access.open_archive().store

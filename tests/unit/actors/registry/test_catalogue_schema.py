@@ -94,6 +94,6 @@ def test_tombstone_without_a_placement_can_be_restored(tmp_path):
         return await catalogue.find_last_deleted_database("shop")
 
     assert asyncio.run(case()) == DeletedDatabase(
-        "shop", "weur", "disabled", "auto", Tombstone("id", None, 1)
+        "shop", "weur", "disabled", "auto", "multi-region", "", Tombstone("id", None, 1)
     )
     database.engine.close()

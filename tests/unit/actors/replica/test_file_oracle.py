@@ -18,15 +18,15 @@ from tests.unit.replica_process import state_of
 from tests.unit.replica_world import EXAMPLES, Copy, Entry, Primary, Process, cut_into_chunks
 
 from raylite.actors.core.chunk import decode_pages
-from raylite.actors.replica.wal_index import (
+from raylite.actors.sqlite.connection import connect
+from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.actors.storage.wal_index import (
     BLOCK_BYTES,
     FIRST_BLOCK_FRAMES,
     FRAMES_PER_BLOCK,
     HEADER_BYTES,
     WalIndexHeader,
 )
-from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 
 RACES = 600 * EXAMPLES

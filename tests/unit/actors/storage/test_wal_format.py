@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.unit.replica_world import Primary
 
-from raylite.actors.replica.wal_checksums import fill_frame_checksums
+from raylite.actors.storage.wal_checksums import fill_frame_checksums
 from raylite.actors.storage.wal_format import (
     FRAME_BYTES,
     FRAME_HEADER_BYTES,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import apsw
@@ -20,10 +20,10 @@ from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
-from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
+from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.policies.bookmark import Bookmark, empty_log_bookmark
@@ -212,6 +212,13 @@ def checkpoints(life: Life) -> None:
     life.write()
 
 
+def restore_whole_file(life, path):
+    pages = PageSet(path.stat().st_size // 4096)
+    pages.add(1, pages.page_count)
+    with closing(life.file.snapshot()[0]) as snapshot:
+        return life.file.restore_pages(path, pages, snapshot)
+
+
 def restore(life: Life, path: Path) -> None:
     """To the third entry, beside an entry that is in the WAL alone; confirmed and copied; then its undo."""
     life.write("CREATE TABLE t (a)")
@@ -222,14 +229,14 @@ def restore(life: Life, path: Path) -> None:
     life.write("UPDATE t SET a = randomblob(20000)")
     life.confirm()
     path.write_bytes(life.entries[3].image)
-    before, ran = life.file.replace_database_content(open_immutable_database(path))
+    before, ran = restore_whole_file(life, path)
     assert ran.created_log_entry
     assert before == life.committed
     assert life.file.checkpoint(life.committed) > 0
     life.confirm()
     assert life.file.checkpoint(life.committed) == 0
     path.write_bytes(life.entries[-2].image)
-    life.file.replace_database_content(open_immutable_database(path))
+    restore_whole_file(life, path)
     life.confirm()
     assert life.file.checkpoint(life.committed) == 0
 

@@ -13,9 +13,8 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.platform import machine
-from raylite.actors.replica.wal_checksums import fill_frame_checksums
-from raylite.actors.replica.wal_index import WalIndex, WalIndexHeader
 from raylite.actors.storage.files import WalFileOperations
+from raylite.actors.storage.wal_checksums import fill_frame_checksums
 from raylite.actors.storage.wal_format import (
     FRAME_BYTES,
     FRAME_HEADER_BYTES,
@@ -25,6 +24,7 @@ from raylite.actors.storage.wal_format import (
     frame_offset,
     native_byte_order,
 )
+from raylite.actors.storage.wal_index import WalIndex, WalIndexHeader
 from raylite.policies.errors import Corrupt
 
 
@@ -48,20 +48,34 @@ class AppendedFrames(msgspec.Struct, frozen=True):
 
 
 class WalAppender:
-    """Appends frames to a replica's `-wal` file and WAL-index. Only one thread uses it, under SQLite's write lock.
+    """Appends frames to a `-wal` file and WAL-index. Only one thread uses it, under SQLite's write lock.
 
     `end_position` is the position after all appended frames, and `visible_end_position` is the position after the
     visible frames. The frames between them are in the file and in the index. A failed `append` changes neither
     position.
     """
 
-    def __init__(self, wal: Path, index: WalIndex, medium: WalFileOperations) -> None:
-        """Open an empty WAL that SQLite has created."""
+    def __init__(
+        self, wal: Path, index: WalIndex, medium: WalFileOperations, *, continues: bool = False
+    ) -> None:
+        """Open a WAL that SQLite has created. It must be empty unless `continues` is set."""
         self._file_operations, self._wal_index = medium, index
         self._fd = os.open(wal, os.O_RDWR | os.O_CLOEXEC)
         self._checksum_byte_order: ByteOrder = native_byte_order()
         self._checkpoint_sequence = 0
-        self._start_empty_wal(index.read_header())
+        header = self._published_header = index.read_header()
+        self._salts = header.salts
+        self.visible_end_position = WalPosition(header.committed_frame_count, header.last_frame_checksum)
+        self.end_position = self.visible_end_position
+        try:
+            if continues and header.committed_frame_count:
+                index.reserve_space_for_frames(header.committed_frame_count)
+                index.truncate(header.committed_frame_count)
+            else:
+                self._start_empty_wal(header)
+        except BaseException:
+            self.close()
+            raise
 
     @property
     def size_bytes(self) -> int:

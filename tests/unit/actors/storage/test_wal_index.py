@@ -11,7 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.unit.replica_world import EXAMPLES
 
-from raylite.actors.replica.wal_index import (
+from raylite.actors.storage.files import RealWalFileOperations
+from raylite.actors.storage.wal_index import (
     BLOCK_BYTES,
     FIRST_BLOCK_FRAMES,
     FRAMES_PER_BLOCK,
@@ -20,7 +21,6 @@ from raylite.actors.replica.wal_index import (
     WalIndex,
     WalIndexHeader,
 )
-from raylite.actors.storage.files import RealWalFileOperations
 from raylite.policies.errors import Corrupt
 
 HEADER = WalIndexHeader(7, 5, 3, (1, 2), b"saltsalt")

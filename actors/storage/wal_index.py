@@ -74,7 +74,7 @@ class WalIndexHeader(msgspec.Struct, frozen=True):
         """Decode one copy of the header. Raise `Corrupt` if SQLite would reject it."""
         if len(encoded) != _BYTES_PER_HEADER_COPY:
             raise Corrupt(
-                "a replica's SQLite WAL-index",
+                "a SQLite WAL-index",
                 "header",
                 f"header has {len(encoded)} bytes, expected {_BYTES_PER_HEADER_COPY}",
             )
@@ -87,7 +87,7 @@ class WalIndexHeader(msgspec.Struct, frozen=True):
             or checksum(head, (0, 0), native_byte_order()) != stored_checksum
         ):
             raise Corrupt(
-                "a replica's SQLite WAL-index",
+                "a SQLite WAL-index",
                 "header",
                 f"uninitialized header, unexpected version ({version}) or checksum mismatch",
             )
@@ -146,7 +146,7 @@ class WalIndex:
             for at in (0, _BYTES_PER_HEADER_COPY)
         )
         if first != second:
-            raise Corrupt("a replica's SQLite WAL-index", "header", "the two copies of the header differ")
+            raise Corrupt("a SQLite WAL-index", "header", "the two copies of the header differ")
         return WalIndexHeader.decode(first)
 
     def publish_header(self, header: WalIndexHeader) -> None:
@@ -181,9 +181,7 @@ class WalIndex:
                 break
             slot = (slot + 1) & (HASH_SLOTS_PER_BLOCK - 1)
         else:
-            raise Corrupt(
-                "a replica's SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames"
-            )
+            raise Corrupt("a SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames")
         self._file_operations.store_shm_integer_atomically(block.page_numbers, index_in_block - 1, page)
         self._file_operations.store_shm_integer_atomically(slots, slot, index_in_block)
 

@@ -1,4 +1,4 @@
-"""Computes the checksums of WAL frames with NumPy, which only replicas need to import.
+"""Computes the checksums of WAL frames with NumPy, which a primary imports only for a restore.
 
 The checksum is a linear recurrence (see `wal_format`). So n words act on it as one 2x2 matrix, plus two dot products
 of the words with constant weights.

@@ -1,0 +1,157 @@
+"""Decides in which regions a database is stored, and what its followers survive (docs/guides/data-location.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import check_setting
+from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.jurisdictions import find_jurisdiction
+from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
+from raylite.policies.names import checked_region_name
+from raylite.policies.placement.followers import (
+    FAILURE_DOMAIN_KEY_FUNCTIONS,
+    choose_followers,
+    tolerated_failure_domain_losses,
+)
+from raylite.policies.regions import Regions
+from raylite.policies.status import Survival
+from raylite.policies.system import FollowerLocation, Settings
+
+REGIONAL: Final = "region"
+
+
+class LocationRequest(msgspec.Struct, frozen=True):
+    """The options of a new database that say where it is stored. An empty field means the default."""
+
+    durability: str = ""
+    allowed_regions: tuple[str, ...] = ()
+    jurisdiction: str = ""
+
+    @classmethod
+    def parse(
+        cls, durability: str | None, allowed_regions: Iterable[str] | None, jurisdiction: str | None
+    ) -> LocationRequest:
+        """Validate a user's options. An empty restriction is an error, because it would restrict nothing."""
+        if durability is not None:
+            check_setting("durability", durability)
+        if jurisdiction is not None and not (jurisdiction and isinstance(jurisdiction, str)):
+            raise ParameterError("jurisdiction must be a name", "Omit it for an unrestricted database.")
+        if allowed_regions is None:
+            return cls(durability or "", (), jurisdiction or "")
+        if jurisdiction:
+            raise ParameterError(
+                "jurisdiction and allowed_regions cannot be combined", "Give only one of them."
+            )
+        given = allowed_regions.split(",") if isinstance(allowed_regions, str) else allowed_regions
+        names = [*given] if isinstance(given, Iterable) else []
+        if not 0 < len(names) <= FOLLOWER_NODES or not all(isinstance(one, str) for one in names):
+            raise ParameterError(f"allowed_regions must list 1 to {FOLLOWER_NODES} region names")
+        return cls(durability or "", tuple(sorted({checked_region_name(one.strip()) for one in names})))
+
+    def resolve(self, settings: Settings) -> tuple[tuple[str, ...], str]:
+        """Return the allowed regions, and the id suffix that selects cold storage within them."""
+        if self.jurisdiction:
+            named = find_jurisdiction(settings.config.jurisdictions, self.jurisdiction)
+            return named.regions, named.id_suffix
+        if not self.allowed_regions:
+            return (), ""
+        # A jurisdiction is needed even while cold storage is off, because a later start can turn it on.
+        inside = [one for one in settings.cold_stores[1:] if {*one.regions} <= {*self.allowed_regions}]
+        if not inside:
+            regions = ",".join(self.allowed_regions)
+            raise NotAllowed(
+                f"restricting a database to {regions} without cold storage in those regions",
+                f"Restart raylite with `raylite up --jurisdiction NAME={regions}@LOCATION`.",
+            )
+        return self.allowed_regions, max(inside, key=lambda one: len(one.regions)).id_suffix
+
+    def check_is_met(self, name: str, allowed_regions: Collection[str], jurisdiction: str) -> None:
+        """Raise `NotAllowed` if an existing database is less restricted than this request asks for."""
+        is_inside = bool(allowed_regions) and {*allowed_regions} <= {*self.allowed_regions}
+        if (self.allowed_regions and not is_inside) or self.jurisdiction not in ("", jurisdiction):
+            raise NotAllowed(
+                f"restricting the existing database {name!r} to {self.jurisdiction or ', '.join(self.allowed_regions)}",
+                "Residency is fixed at creation. Export the database, and import it into a new one.",
+            )
+
+
+ANYWHERE: Final = LocationRequest()
+
+
+def jurisdiction_name(entry: DatabaseEntry, settings: Settings) -> str:
+    """Return the name of the jurisdiction in which all of a database is stored, or ""."""
+    for one in settings.cold_stores[1:]:
+        if entry.database_id.endswith(one.id_suffix) and {*entry.allowed_regions} <= {*one.regions}:
+            return one.name
+    return ""
+
+
+def only_allowed(regions: Iterable[str], allowed: Collection[str]) -> tuple[str, ...]:
+    """Return those of `regions` that are allowed. If `allowed` is empty, all are."""
+    return tuple(one for one in regions if not allowed or one in allowed)
+
+
+def check_regions_allowed(
+    name: str, regions: Iterable[str], allowed: Sequence[str], advice: str = ""
+) -> None:
+    """Raise `NotAllowed` if the database `name` may not be stored in one of `regions`."""
+    for region in regions:
+        if allowed and region not in allowed:
+            raise NotAllowed(
+                f"storing data of database {name!r} in the region {region!r}",
+                f"The database is restricted to {', '.join(allowed)}. {advice}".strip(),
+            )
+
+
+def follower_regions(entry: DatabaseEntry, with_nodes: Iterable[str], regions: Regions) -> tuple[str, ...]:
+    """Return the regions from which a database takes new followers, or () for any.
+
+    Regional durability is a preference: if the region has no node, the nearest allowed one stands in.
+    """
+    if entry.durability != REGIONAL:
+        return entry.allowed_regions
+    home, usable = entry.moving_to or entry.region, only_allowed(with_nodes, entry.allowed_regions)
+    return (regions.nearest(home, usable) or min(usable, default=home),)
+
+
+def sites_in(sites: Iterable[FollowerLocation], regions: Collection[str]) -> list[FollowerLocation]:
+    """Return the followers in `regions`, or all followers if it is empty."""
+    return [site for site in sites if not regions or site.region in regions]
+
+
+def plan_follower_swaps(
+    entry: DatabaseEntry, members: Sequence[str], candidates: Sequence[FollowerLocation], regions: Regions
+) -> list[tuple[str, str]]:
+    """Return pairs of a member and its replacement, which give the database the layout of a new one."""
+    wanted = choose_followers(
+        entry.database_id, candidates, entry.moving_to or entry.region, regions, preferred=members
+    )
+    leaving, joining = (
+        [one for one in members if one not in wanted],
+        [one for one in wanted if one not in members],
+    )
+    return [*zip(leaving, joining, strict=False)]
+
+
+def survival(members: Sequence[FollowerLocation]) -> Survival:
+    """Return what a database survives whose live followers are at these locations."""
+    losses = [
+        tolerated_failure_domain_losses(members, domain, FOLLOWERS) for domain in FAILURE_DOMAIN_KEY_FUNCTIONS
+    ]
+    return Survival(*(min(one, losses[0]) for one in losses))  # simulated regions share a node
+
+
+def too_few_nodes_warning(entry: DatabaseEntry, survives: Survival) -> str:
+    """Return a warning if a database's regions have too few nodes for it to survive the loss of one, or ""."""
+    regions = (entry.region,) if entry.durability == REGIONAL else entry.allowed_regions
+    if survives.nodes or not regions:
+        return ""
+    return (
+        f"Database {entry.name!r} cannot survive the loss of a node, because its followers in {', '.join(regions)} "
+        "run on fewer than three nodes. Add nodes there, then run `raylite rebalance`."
+    )

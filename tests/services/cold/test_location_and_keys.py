@@ -1,0 +1,156 @@
+"""Jurisdictions and encryption through the public interfaces of a local system."""
+
+import contextlib
+import json
+import re
+import urllib.request
+
+import pytest
+import zstandard
+from tests.services.gateway import new_token, serving
+from tests.services.local_cli import cli, refusal
+
+import raylite
+from raylite import http
+from raylite.actors.cold import connections
+from raylite.policies.errors import ForeignDirectory, NotAllowed, ParameterError
+
+MARKER = "a-marker-that-must-not-leak"
+
+
+def files_with_marker(folder):
+    """Return the files that hold the marker, plainly or in any zstd frame."""
+    found = []
+    for path in folder.rglob("*"):
+        with contextlib.suppress(OSError):
+            parts = [data := path.read_bytes()]
+            for start in re.finditer(re.escape(zstandard.FRAME_HEADER), data):
+                with contextlib.suppress(zstandard.ZstdError):
+                    parts.append(
+                        zstandard.ZstdDecompressor().decompressobj().decompress(data[start.start() :])
+                    )
+            found += [path] * any(MARKER.encode() in one for one in parts)
+    return found
+
+
+def filled(name, **options):
+    db = raylite.connect(name, create=True, **options)
+    db.exec(f"CREATE TABLE t (v); INSERT INTO t VALUES ('{MARKER}')")
+    assert not db.verify().problems
+    return db
+
+
+def test_a_store_is_converted_and_its_key_rotated(tmp_path, monkeypatch):
+    data, key_file = tmp_path / "data", tmp_path / "key"
+    old, new = (cli("cold", "new-key").stdout for _ in range(2))
+    with raylite.local(data):
+        before = filled("shop").span().newest
+    assert files_with_marker(data / "cold")
+    connections._store_cache.clear()  # as in a new process
+    key_file.write_text(old)
+    monkeypatch.setenv("RAYLITE_COLD_KEY_FILE", str(key_file))
+    with pytest.raises(NotAllowed, match="raylite cold copy"):
+        raylite.local(data)
+    (data / "cold").rename(tmp_path / "plain")
+    assert "unencrypted" in refusal("cold", "rotate-key", tmp_path / "plain")
+    assert json.loads(cli("cold", "copy", tmp_path / "plain", data / "cold", "--json").stdout)["encrypted"]
+    with raylite.local(data):
+        filled("other")
+        raylite.connect("shop").execute("DELETE FROM t")
+        key_file.write_text(new + old)
+        assert json.loads(cli("cold", "rotate-key", data / "cold", "--json").stdout)["rewrapped"] >= 2
+        key_file.write_text(new)
+        fork = raylite.connect("shop").fork("copy", before)
+        assert fork.prepare("SELECT v FROM t").first("v") == MARKER
+        assert not fork.verify().problems
+    assert not files_with_marker(data / "cold")
+    key_file.write_text(old)
+    with pytest.raises(NotAllowed, match="without its key"):
+        raylite.local(data)
+
+
+def test_a_jurisdiction_keeps_its_own_store_and_a_start_needs_that_store(tmp_path):
+    data, setting = tmp_path / "data", f"eu=local@{tmp_path}/eu;us=enam@{tmp_path}/us"
+    with raylite.local(data, settings={"jurisdictions": setting}):
+        fork = filled("shop", allowed_regions=["local"]).fork("copy")
+        fork.execute("INSERT INTO t SELECT * FROM t")
+        assert (fork.info().jurisdiction, fork.verify().problems) == ("eu", ())
+        cli("create", "third", "--jurisdiction", "eu", "--durability", "region")
+        assert "Stored only in: local" in cli("info", "third").stdout
+        assert json.loads(cli("move", "third", "local", "--json").stdout)["durability"] == "region"
+        assert (
+            json.loads(cli("durability", "third", "multi-region", "--json").stdout)["durability"]
+            == "multi-region"
+        )
+        assert "restricted to local" in refusal("move", "third", "weur")
+        assert "without a usable node" in refusal("create", "fourth", "--jurisdiction", "us")
+        assert "The jurisdictions are: eu, us" in refusal("create", "fourth", "--jurisdiction", "mars")
+    assert files_with_marker(tmp_path / "eu")
+    assert not files_with_marker(data / "cold") + files_with_marker(tmp_path / "us")
+    for wrong in ("none", setting.replace("/eu", "/typo"), f"eu=local@{tmp_path}/us;us=enam@{tmp_path}/eu"):
+        with pytest.raises((NotAllowed, ForeignDirectory), match="jurisdiction 'eu'"):
+            raylite.local(data, settings={"jurisdictions": wrong})
+    with raylite.local(data):
+        assert not raylite.connect("copy", jurisdiction="eu").verify().problems
+
+
+def test_residency_by_url_and_with_the_option_of_d1(tmp_path):
+    with (
+        raylite.local(settings={"jurisdictions": f"eu=local@{tmp_path}"}),
+        serving(http.application()) as url,
+    ):
+        token = new_token("admin", "admin")
+
+        def post(path, url=url, **body):
+            headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+            request = urllib.request.Request(
+                f"{url}/client/v4/accounts/a/d1/database{path}", json.dumps(body).encode(), headers
+            )
+            try:
+                response = urllib.request.urlopen(request)
+            except urllib.error.HTTPError as error:
+                response = error
+            with response:
+                return json.load(response)
+
+        assert (
+            post("", name="d1", jurisdiction="eu", primary_location_hint="enam")["result"]["jurisdiction"]
+            == "eu"
+        )
+        db = filled(f"{url}/db/shop", token=token, allowed_regions=["local"])
+        db.set_durability("region")
+        db.move("local")
+        assert (db.info().allowed_regions, db.info().durability) == (("local",), "region")
+        assert files_with_marker(tmp_path)
+        raylite.connect("free", create=True)
+        for name, options in (("free", {}), (f"{url}/db/free", {"token": token})):
+            for wish in ({"jurisdiction": "eu"}, {"allowed_regions": ["local"]}):
+                with pytest.raises(NotAllowed, match="Residency is fixed"):
+                    raylite.connect(name, create=True, **options, **wish)
+        with pytest.raises(raylite.Error, match="token"):
+            raylite.connect(f"{url}/db/shop", token=new_token("own", "admin", "shop")).move("local")
+        assert post("/shop/export", output_format="polling")["success"]
+        with serving(http.application(region="weur")) as outside:
+            assert "use a gateway there" in str(post("/shop/export", outside, output_format="polling"))
+            assert "use a gateway there" in str(post("/shop/import", outside, action="init", etag="0" * 32))
+
+
+@pytest.mark.parametrize(
+    "text", ["", "eu", "eu=weur", "eu=@/x", "eu=weur@relative", "eu=a b@/x", "eu=a@/x;eu=b@/y", 5]
+)
+def test_invalid_jurisdictions(text):
+    with pytest.raises(ParameterError):
+        raylite.Config(jurisdictions=text)
+
+
+def test_an_empty_restriction_is_an_error():
+    with raylite.local():
+        for options in (
+            {"allowed_regions": []},
+            {"allowed_regions": 5},
+            {"jurisdiction": ""},
+            {"durability": "zone"},
+        ):
+            with pytest.raises(ParameterError):
+                raylite.connect("shop", create=True, **options)
+        assert raylite.list_databases() == []

@@ -1,0 +1,248 @@
+"""Regional durability, moves between regions, and residency."""
+
+import asyncio
+import warnings
+from functools import partial
+
+import pytest
+from tests.simulation.system.helpers import core_of, insert, rows, until, used
+from tests.simulation.system.residency import check_stays_in, created, regions_with_marker, retried
+
+from raylite.policies.config import Config
+from raylite.policies.errors import Error, InvalidName, NotAllowed, OutcomeUnknown
+from raylite.policies.placement.location import LocationRequest
+from raylite.policies.status import Survival
+
+pytestmark = pytest.mark.filterwarnings("ignore:Database .* cannot survive")
+REGIONAL, IN_EU, IN_EAST = (
+    LocationRequest("region"),
+    LocationRequest("", ("weur",)),
+    LocationRequest("", (), "east"),
+)
+
+
+@pytest.fixture(params=["dedicated", "shared"])
+def run(request):
+    return partial(used, config=Config(placement=request.param), resident=True)
+
+
+def follower_regions(system, name="shop"):
+    return sorted(
+        system.actors[one.follower].node.region for one in core_of(system, name).members.all_members
+    )
+
+
+def primary_node(system, name="shop"):
+    return system.find(f"primary:{name}")[0].node
+
+
+async def under_load(database, work):
+    """Run `work` beside a session's writes, reads and transactions, none of which may fail."""
+    task, session, expected = asyncio.ensure_future(work), database.with_session(), await rows(database)
+    while not task.done():
+        await insert(session, len(expected))
+        async with session.transaction() as tx:
+            await insert(tx, len(expected) + 1)
+            await asyncio.sleep(0.1)
+        expected += [len(expected), len(expected) + 1]
+        assert await rows(session) == expected
+    await task
+    assert await rows(database) == expected
+
+
+def test_a_move_and_both_changes_of_durability_fail_no_query(run):
+    async def use(system, driver):
+        database = await created(driver, "shop", LocationRequest())
+        assert (await database.info()).survives == Survival(2, 1, 1)
+        with pytest.warns(RuntimeWarning, match="in enam run on fewer than three nodes"):
+            await under_load(database, database.set_durability("region"))
+        assert follower_regions(system) == ["enam"] * 5
+        await under_load(database, database.move("apac"))
+        assert (follower_regions(system), primary_node(system).region) == (["apac"] * 5, "apac")
+        assert (await database.prepare("SELECT 1").run()).meta.served_by_region == "apac"
+        assert await driver.peers.registry_proxy().find_followers_sharing_nodes() == {}
+        assert not (await driver.peers.registry_proxy().overview()).followers_share_nodes
+        with warnings.catch_warnings(action="error"):
+            await under_load(database, database.set_durability("multi-region"))
+        info = await database.info()
+        assert (info.region, info.durability, info.survives) == ("apac", "multi-region", Survival(2, 1, 1))
+
+    run(use)
+
+
+def test_a_regional_database_commits_without_the_other_regions():
+    async def use(system, driver):
+        database = await created(driver, "shop", LocationRequest())
+        overview = await driver.peers.registry_proxy().overview()
+        assert overview.survival_by_durability["multi-region"] == Survival(2, 1, 1)
+        assert overview.survival_by_durability["region in weur"] == Survival()
+        for site in system.sites:
+            if site.region != "enam":
+                system.actors[site.follower].process.pause()
+        await insert(database, 1)
+        assert await rows(database) == [1]
+
+    used(use, config=Config(durability="region"))
+
+
+@pytest.mark.parametrize("moment", ["followers", "switch"])
+def test_a_new_registry_finishes_a_move(run, moment):
+    async def use(system, driver):
+        database = await created(driver, "shop", REGIONAL)
+        await insert(database, 1)
+        moving, entries = (
+            asyncio.ensure_future(database.move("weur")),
+            system.service("registry")._awake_databases,
+        )
+        await until(
+            lambda: (
+                "weur"
+                in (
+                    follower_regions(system)
+                    if moment == "followers"
+                    else entries.entries_by_name["shop"].region
+                )
+            )
+        )
+        system.kill("registry")
+        await moving
+        assert await rows(database) == [1]
+        assert (follower_regions(system), primary_node(system).region) == (["weur"] * 5, "weur")
+
+    run(use)
+
+
+def test_the_destination_has_the_file_before_the_switch_and_an_open_transaction_delays_it(run):
+    async def use(system, driver):
+        database = await created(driver, "shop", LocationRequest())
+        await database.move("enam")
+        async with database.transaction() as tx:
+            await insert(tx, 1)
+            mover = system.service("registry")._relocator
+            mover._move_followers = lambda entry: asyncio.sleep(0)
+            moving = asyncio.ensure_future(database.move("weur"))
+            while "open transaction" not in (await database.info()).move_problem:
+                await rows(tx)
+                await asyncio.sleep(0.5)
+            files = system.directory.glob(f"*/databases/{database.asker.database_id}/primary/*/database")
+            assert {system.nodes[one.parts[-6]].region for one in files} == {"enam", "weur"}
+        await moving
+        assert (await rows(database), primary_node(system).region) == ([1], "weur")
+
+    run(use)
+
+
+def test_a_hibernating_database_moves_and_its_fork_and_undeleted_copy_stay_regional(run):
+    async def use(system, driver):
+        database, registry = await created(driver, "shop", REGIONAL), driver.peers.registry_proxy()
+        await insert(database, 1)
+        await until(lambda: system.find("primary:shop") is None)
+        await database.move("weur")
+        await rows(database)
+        node = primary_node(system)
+        assert await rows(await database.fork("copy")) == [1]
+        assert (follower_regions(system, "copy"), primary_node(system, "copy")) == (["weur"] * 5, node)
+        await registry.delete("shop")
+        await registry.undelete("shop")
+        assert await rows(await driver.connect("shop")) == [1]
+        assert follower_regions(system) == ["weur"] * 5
+
+    run(use, rest_seconds=3.0)
+
+
+def test_a_blocked_move_reports_why_and_finishes_later():
+    async def use(system, driver):
+        database = await created(driver, "shop", LocationRequest())
+        with pytest.raises(InvalidName, match="no usable node"):
+            await database.move("sam")
+        system.bucket.error = NotAllowed("reading the bucket", "")
+        with pytest.raises(OutcomeUnknown, match="reading the bucket"):
+            await database.move("weur")
+        assert "the move of database 'shop'" in str((await driver.peers.call("registry", "status")).problems)
+        await insert(database, 1)
+        system.bucket.error = None
+        await database.move("weur")
+        assert (await rows(database), primary_node(system).region) == ([1], "weur")
+
+    used(use)
+
+
+def test_a_regional_database_is_recovered_in_the_nearest_region_after_its_own_is_lost():
+    async def use(system, driver):
+        database = await created(driver, "shop", REGIONAL, "apac")
+        await insert(database, 1)
+        await database.span()
+        for node in ("node-2", "node-5"):
+            system.power_off(node)
+        gone = [site.follower for site in system.sites if site.region == "apac"]
+        await retried(lambda: driver.peers.registry_proxy().recover("shop", gone))
+        assert await rows(database) == [1]
+        assert follower_regions(system) == ["weur"] * 5
+
+    used(use)
+
+
+def test_requests_that_would_leave_the_regions_are_refused(run):
+    async def use(system, driver):
+        database, registry = await created(driver, "shop", IN_EAST, "enam"), driver.peers.registry_proxy()
+        member = core_of(system).members.current[0].follower
+        for request in (
+            partial(database.move, "enam"),
+            partial(registry.replicate, "shop", "weur,enam"),
+            partial(registry.create, "other", "", "", "enam", "", None, "", "auto", IN_EAST),
+            partial(driver.peers.call, "primary:shop", "replace_follower", member, "follower:0"),
+        ):
+            with pytest.raises(NotAllowed, match="restricted to apac, weur"):
+                await request()
+        with pytest.raises(NotAllowed, match="without cold storage in those regions"):
+            await registry.get_or_create_database("other", "", "", "auto", LocationRequest("", ("apac",)))
+        assert (await registry.replicate("shop", "auto")).replica_regions == ("apac", "weur")
+        await under_load(database, database.move("apac"))
+        await database.fork("copy")
+        await registry.delete("copy")
+        assert (await registry.undelete("copy")).allowed_regions == ("apac", "weur")
+        assert await rows(await driver.connect("copy")) == await rows(database)
+        assert regions_with_marker(system) == {"apac", "weur"}
+        check_stays_in(system, "east")
+
+    run(use)
+
+
+def test_a_database_waits_for_its_lost_region(run):
+    async def use(system, driver):
+        database = await created(driver, "shop", IN_EU)
+        await insert(database, 1)
+        await database.span()
+        for node in ("node-1", "node-4"):
+            system.power_off(node)
+        await asyncio.sleep(30)
+        with pytest.raises(Error):
+            await rows(database)
+        assert "must stay in weur" in str((await driver.peers.call("registry", "status")).problems)
+        gone = [site.follower for site in system.sites if site.region == "weur"]
+        await driver.peers.registry_proxy().recover("shop", gone)
+        await asyncio.sleep(20)
+        assert "found only 0 in weur" in str((await driver.peers.call("registry", "status")).problems)
+        check_stays_in(system, "eu")
+        for node in ("node-1", "node-4"):
+            system.power_on(node)
+        assert await asyncio.wait_for(retried(lambda: rows(database)), 90) == [1]
+
+    run(use)
+
+
+def test_a_drain_moves_within_the_regions_and_stops_at_their_last_node(run):
+    async def use(system, driver):
+        database, registry = await created(driver, "shop", IN_EU), driver.peers.registry_proxy()
+        system.drains[first := primary_node(system).name] = False
+        async with asyncio.timeout(90):
+            while not (await retried(lambda: registry.drain_status(first))).done:
+                await asyncio.sleep(1)
+        system.drains[last := primary_node(system).name] = False
+        await asyncio.sleep(30)
+        assert "must stay in weur" in (await registry.drain_status(last)).problem
+        await insert(database, 1)
+        assert follower_regions(system) == ["weur"] * 5
+        check_stays_in(system, "eu")
+
+    run(use)
