@@ -55,6 +55,7 @@ class MembershipChange:
     def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
         self._voters, self._commit_index = voters, commit_index
         self.target_members: tuple[Member, ...] = ()
+        self._committed_ordinal_at_start = 0
         self._proposed_members: Members | None = None
         self._uncommitted_membership_entry_end = 0
         self._awaits_first_commit_of_epoch = True
@@ -73,7 +74,7 @@ class MembershipChange:
         return bool(changes or self._uncommitted_membership_entry_end or self._awaits_first_commit_of_epoch)
 
     def start(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
-        """Start a change to the member set `following`. New followers must first store every committed entry.
+        """Start a change to the member set `following`. New followers must first store what is committed now.
 
         Nothing happens while another change is in the log. A change that still waits for its new followers is
         superseded by this one, or cancelled if `following` equals the current members.
@@ -82,12 +83,13 @@ class MembershipChange:
         if is_in_log or not self._commit_index.has_committed_in_epoch:
             return []
         self.target_members = following if following != self._voters.members.current else ()
+        self._committed_ordinal_at_start = self._commit_index.committed_chunk_ordinal
         self._voters.drop_former_members(following)
         self._voters.add_followers(following, now)
         return self.propose_if_caught_up()
 
     def propose_if_caught_up(self) -> list[ProposeMembers]:
-        """Propose the joint membership if every new follower has stored all committed entries and a membership."""
+        """Propose the joint membership if every new follower has caught up and stored a membership."""
         if (
             not self.target_members
             or self._proposed_members is not None
@@ -141,7 +143,9 @@ class MembershipChange:
     def _are_new_followers_caught_up(self) -> bool:
         current = self._voters.members.current
         newcomers = [member for member in self.target_members if member not in current]
-        committed = self._commit_index.committed_chunk_ordinal
+        # Under steady writes, a follower farther away than the quorum never has the newest commit. Its lag is still
+        # bounded, because only an acknowledgement within the leader's window of chunks counts.
+        committed = self._committed_ordinal_at_start
         return self.target_members != current and all(
             self._voters.acked_chunk_ordinal(one) >= committed and self._voters.can_join_takeover(one)
             for one in newcomers

@@ -1,7 +1,7 @@
 """Keeps a database at five followers: discovers them, rejoins those that lost their log, and replaces dead ones.
 
 The membership is stored in the log, so only the primary can change it. A new follower starts with an empty log. It
-counts towards the quorum once it holds every committed entry and the membership has changed
+counts towards the quorum once it has caught up and the membership has changed
 (docs/internals/protocol.md). If too many followers are gone, there is no quorum for a change, and nothing happens.
 """
 

@@ -40,6 +40,7 @@ class Network:
         self.loop = loop
         self.delay = (0.0001, 0.002)
         self.mute, self.deaf = set[str](), set[str]()
+        self.extra_delays: dict[tuple[str, str], float] = {}
         self.messages = 0
         self._listeners: dict[tuple[str, int], Listener] = {}
         self._ports = count(20_000)
@@ -249,8 +250,9 @@ class Transport(asyncio.Transport):
         """Sends what waits, if it gets through."""
         if self._network.is_cut(self.process.node, self.peer.process.node):
             return
+        distance = self._network.extra_delays.get((self.process.node, self.peer.process.node), 0.0)
         while self._sending:
-            self._arrives = max(self._arrives, self._loop.now + self._network.latency())
+            self._arrives = max(self._arrives, self._loop.now + self._network.latency() + distance)
             context = self.peer.context.copy()
             self._loop.call_at(self._arrives, self.peer._arrive, *self._sending.popleft(), context=context)
 

@@ -3,6 +3,7 @@
 import asyncio
 import warnings
 from functools import partial
+from itertools import permutations
 
 import pytest
 from tests.simulation.system.helpers import core_of, insert, rows, until, used
@@ -66,6 +67,19 @@ def test_a_move_and_both_changes_of_durability_fail_no_query(run):
             await under_load(database, database.set_durability("multi-region"))
         info = await database.info()
         assert (info.region, info.durability, info.survives) == ("apac", "multi-region", Survival(2, 1, 1))
+
+    run(use)
+
+
+def test_a_distant_follower_joins_although_it_always_lacks_the_newest_commit(run):
+    async def use(system, driver):
+        database = await created(driver, "shop", REGIONAL)
+        for one, other in permutations(system.nodes.values(), 2):
+            if (one.region == "apac") != (other.region == "apac"):
+                system.network.extra_delays[one.name, other.name] = 0.15
+        async with asyncio.timeout(60):
+            await under_load(database, database.move("apac"))
+        assert follower_regions(system) == ["apac"] * 5
 
     run(use)
 
