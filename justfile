@@ -128,6 +128,10 @@ hibernation *args:
 fork *args:
     uv run --locked --all-extras python -m benchmarks.fork {{args}}
 
+# time a fill, failover, new replica, restore, verify and fork of one large database, e.g. `just size --megabytes 10000`
+size *args:
+    uv run --locked --all-extras python -m benchmarks.size {{args}}
+
 # compare reading a large table into Ray Data with sqlite3, e.g. `just read-sql --rows 200000`
 read-sql *args:
     uv run --locked --all-extras python -m benchmarks.read_sql {{args}}

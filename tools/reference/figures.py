@@ -221,6 +221,38 @@ def _fork(results: Results) -> str:
     )
 
 
+def _size(results: Results) -> str:
+    run = results["size"]
+    labels = {
+        "fill": f"Fill, at {run['megabytes'] / run['steps']['fill']['seconds']:.0f} MB/s",
+        "failover": "Kill the primary, and write",
+        "replica": "Build a replica while writes continue",
+        "restore": "Restore, to undo five deletions",
+        "verify": "Verify",
+        "past": "First read of the recent past",
+        "fork": "Fork, and read the fork",
+    }
+    return table(
+        (
+            f"Database of {run['megabytes'] / 1000:g} GB",
+            "Time",
+            "Peak disk",
+            "Peak memory",
+            "Largest process",
+        ),
+        (
+            (
+                labels[name],
+                f"{one['seconds']:.1f} s",
+                f"{one['disk_gb']:.0f} GB",
+                f"{one['memory_gb']:.1f} GB",
+                f"{one['largest_process_gb']:.2f} GB",
+            )
+            for name, one in run["steps"].items()
+        ),
+    )
+
+
 def _read_sql(results: Results) -> str:
     run = results["read-sql"]
     later = {name: median(seconds[1:]) for name, seconds in run["seconds"].items()}
@@ -303,6 +335,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "tenants": _tenants,
     "watch": _watch,
     "fork": _fork,
+    "size": _size,
     "read-sql": _read_sql,
     "calls": _calls,
     "vectors": _vectors,
