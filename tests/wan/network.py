@@ -28,12 +28,13 @@ class Way:
     """From one region to another. seconds: one way; loss: the share of packets that never arrive, 1.0 for all."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, to: int, seconds: float) -> None:
-        self.seconds, self.loss = seconds, 0.0
+        self.seconds, self.loss, self.sent_bytes = seconds, 0.0, 0
         self._loop, self._to = loop, to
         self._under_way: deque[tuple[float, bytes]] = deque()
 
     def send(self, packet: bytes) -> None:
         """Has it arrive in time, in order, or not at all."""
+        self.sent_bytes += len(packet)
         if random.random() < self.loss:
             return
         self._under_way.append((self._loop.time() + self.seconds, packet))

@@ -22,7 +22,7 @@ PORT = 6379
 class Nodes:
     """The first region's is the head. Each has a disk of its own below `folder`; programs run on these machines."""
 
-    def __init__(self, network: Network, folder: Path) -> None:
+    def __init__(self, network: Network, folder: Path, *up_options: str) -> None:
         self.network, self._folder = network, folder
         self.head, *others = network.addresses
         self._environment = os.environ | {
@@ -34,7 +34,7 @@ class Nodes:
         )
         for region in others:
             self._start(region, f"--address={self._environment['RAY_ADDRESS']}")
-        self.raylite("up")
+        self.raylite("up", *up_options)
 
     def run(self, region: str, command: Sequence[str], seconds: float = 120) -> str:
         """What it prints, once it has ended well."""
