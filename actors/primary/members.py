@@ -184,6 +184,8 @@ class FollowerReplacer:
         Return the reason if the replacement cannot start, or else "".
         """
         wanted = self._requested_replacement_by_follower.get(outgoing.follower, "")
+        if any(one.follower == wanted for one in leader.members.current):
+            return f"{wanted} has meanwhile replaced another follower"
         if leader.pending_member_replacement is not None:
             former, newcomer = leader.pending_member_replacement
             is_another = former == outgoing and wanted not in ("", newcomer.follower)

@@ -31,7 +31,7 @@ def test_a_seed_always_does_the_same_also_in_another_process() -> None:
     assert f"trace {here.trace & (1 << 64) - 1:016x}" in there.stdout
 
 
-@pytest.mark.parametrize("seed", [4, 5])
+@pytest.mark.parametrize("seed", [5, 6])  # in 6, a move and an operator choose the same new follower
 def test_no_seed_breaks_residency(seed):
     found = play(seed, everything, resident=True)
     assert not found.error, "\n".join([*found.noted, found.error])
