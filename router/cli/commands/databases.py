@@ -69,12 +69,14 @@ DEFAULT_LIST_LIMIT: Final = 100
     help="Where the followers run. See `raylite durability`.  [default: the system's setting]",
 )
 @click.option(
-    "--jurisdiction", metavar="NAME", help="Store the database only in this jurisdiction, for good."
+    "--jurisdiction",
+    metavar="NAME",
+    help="Store the database only in this jurisdiction. This cannot change later.",
 )
 @click.option(
     "--allowed-regions",
     metavar="REGIONS",
-    help="Store the database only in these comma-separated regions, for good.",
+    help="Store the database only in these comma-separated regions. This cannot change later.",
 )
 @data_dir_option
 @json_option
