@@ -241,13 +241,14 @@ def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest
         cold, away = world.runtime.settings.cold, str(tmp_path / "away")
         os.rename(cold, away)
         await database.exec("INSERT INTO t VALUES (1)")
-        with pytest.raises(Unreachable, match="cold storage"):
-            await database.restore(span.newest)
+        with monkeypatch.context() as patch:  # the next restore must outlast the uploader's backoff
+            patch.setattr(limits, "COLD_FLUSH_TIMEOUT_SECONDS", 2.0)
+            with pytest.raises(Unreachable, match="cold storage"):
+                await database.restore(span.newest)
         os.rename(away, cold)
         await database.restore(span.newest)
         assert await database.prepare("SELECT n FROM t").raw() == []
 
-    monkeypatch.setattr(limits, "COLD_FLUSH_TIMEOUT_SECONDS", 2.0)
     run(tmp_path, case)
 
 
