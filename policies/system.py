@@ -157,7 +157,7 @@ class Settings(msgspec.Struct, frozen=True):
 
     @property
     def cold_stores(self) -> tuple[Jurisdiction, ...]:
-        """The system's own cold storage, followed by that of each jurisdiction."""
+        """The system's own cold storage, followed by each jurisdiction's cold storage."""
         return (Jurisdiction("", (), self.cold), *parse_jurisdictions(self.config.jurisdictions))
 
     def cold_store_of(self, database_id: str) -> Jurisdiction:

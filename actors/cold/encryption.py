@@ -1,7 +1,7 @@
 """Encrypts the databases' objects in a store with AES-256-GCM (docs/internals/formats.md).
 
 An object is a series of blocks, so a range can be read and authenticated alone. A store is encrypted as a whole or not
-at all, and a node that has a key uses no plain store. Whoever can write to the bucket therefore cannot switch
+at all, and a node that has a key uses no plain store. A writer to the bucket therefore cannot switch
 encryption off, or slip in a plain object.
 """
 

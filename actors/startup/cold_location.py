@@ -86,7 +86,7 @@ def _claim_jurisdiction_stores(main: Store, record: SystemRecord, setting: str) 
             raise NotAllowed(
                 f"starting without the existing cold storage of the jurisdiction {name!r}",
                 f"Pass --jurisdiction {name}=REGIONS@LOCATION with that store or a copy. If its databases are gone "
-                f"for good, delete the object {main.path_or_url}/{names.JURISDICTIONS_FOLDER}/{name}.",
+                f"permanently, delete the object {main.path_or_url}/{names.JURISDICTIONS_FOLDER}/{name}.",
             )
     for name, store in stores.items():
         _claim_store(store, record, name)

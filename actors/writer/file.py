@@ -236,7 +236,7 @@ class PrimaryDatabaseFile:
     def restore_pages(self, source: Path, pages: PageSet, snapshot: Snapshot) -> tuple[Bookmark, JobResult]:
         """Return the database to a past state, as one log entry with only the pages that differ.
 
-        The past state is that of the open `snapshot`, with `pages` taken from the file `source`. Return the log
+        The past state is the open `snapshot`, with `pages` taken from the file `source`. Return the log
         position before the new entry, and a `JobResult` with the position after it.
         """
         from raylite.actors.writer.page_restore import PageRestorer  # noqa: PLC0415 - it imports NumPy
