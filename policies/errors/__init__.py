@@ -7,6 +7,7 @@ connections that do not use pickle.
 from __future__ import annotations
 
 from raylite.policies.errors.base import Error, decode, encode
+from raylite.policies.errors.extras import MissingExtra
 from raylite.policies.errors.invalid import (
     BookmarkError,
     Cancelled,
@@ -66,6 +67,7 @@ __all__ = [
     "InvalidName",
     "KeyForgotten",
     "LimitExceeded",
+    "MissingExtra",
     "NoQuorum",
     "NoReply",
     "NotAllowed",

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
+from raylite.policies.errors.extras import require_extra
 from raylite.policies.query import Value
 
 if TYPE_CHECKING:
@@ -19,7 +20,8 @@ _SQLITE_TYPE_NAMES: Final[dict[type, str]] = {int: "INTEGER", float: "REAL", str
 
 def to_pandas(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pandas.DataFrame:
     """Convert a result's columns and rows to a pandas data frame. See `Result.to_pandas`."""
-    library = _import_optional_library("pandas", extra="pandas")
+    require_extra("`to_pandas`", "pandas", "pandas")
+    library = import_module("pandas")
     series = {}
     for position, values in enumerate(_transpose_to_columns(names, rows)):
         kind = _lossless_column_type(values)
@@ -31,7 +33,8 @@ def to_pandas(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pandas.D
 
 def to_arrow(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pyarrow.Table:
     """Convert a result's columns and rows to an Arrow table. See `Result.to_arrow`."""
-    library = _import_optional_library("pyarrow", extra="files")
+    require_extra("`to_arrow`", "files", "pyarrow")
+    library = import_module("pyarrow")
     types = {
         int: library.int64(),
         float: library.float64(),
@@ -72,11 +75,3 @@ def _lossless_column_type(values: list[Value]) -> type:
     ):
         return float
     return object if len(types) > 1 else next(iter(types), type(None))
-
-
-def _import_optional_library(name: str, *, extra: str) -> Any:
-    try:
-        return import_module(name)
-    except ModuleNotFoundError as error:
-        error.add_note(f"Install {name}, or raylite's `{extra}` extra.")
-        raise

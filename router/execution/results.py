@@ -134,7 +134,7 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         `float64`, unless that would round an integer. Any other column with mixed types has the type `object`.
 
         Raises:
-            ModuleNotFoundError: pandas is not installed.
+            MissingExtra: pandas is not installed.
 
         Example:
             ```python
@@ -152,7 +152,7 @@ class Result(msgspec.Struct, frozen=True, dict=True):
 
         Raises:
             TypeError: A column has any other mix of types, or has reals and an integer beyond 2^53.
-            ModuleNotFoundError: pyarrow is not installed.
+            MissingExtra: pyarrow is not installed.
 
         Example:
             ```python

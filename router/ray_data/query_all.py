@@ -8,6 +8,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raylite.policies.errors import Error, NotAllowed, ParameterError
+from raylite.policies.errors.extras import require_extra
 from raylite.policies.query import Mode
 from raylite.router.client import api
 from raylite.router.execution.background import background
@@ -78,6 +79,7 @@ def query_all(
         print(orders.sort("n", descending=True).take(10))
         ```
     """
+    require_extra("`raylite.query_all`", "data", "pyarrow", "pandas")
     if not isinstance(pattern, str):
         raise ParameterError(f"the pattern must be a str, not {pattern!r}")
     if not isinstance(parallelism, int) or not 1 <= parallelism <= MAX_READ_TASKS:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from raylite.policies.errors.extras import require_extra
 from raylite.router.client.connecting import connect_in_cluster
 from raylite.router.client.sync import Database
 from raylite.router.execution.conversion import Bindable
@@ -57,6 +58,7 @@ def read_sql(
         print(orders.sum("qty"))
         ```
     """
+    require_extra("`raylite.read_sql`", "data", "pyarrow", "pandas")
     from raylite.router.ray_data.dataset import dataset_from_read_plan  # noqa: PLC0415 - Ray Data takes a second, and is an extra
 
     handle = connect_in_cluster(database, "`read_sql`")

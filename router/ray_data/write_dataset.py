@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.errors.extras import require_extra
 from raylite.router.client import api
 from raylite.router.client.connecting import connect_in_cluster
 from raylite.router.client.sync import Database
@@ -58,6 +59,7 @@ def write_dataset(
         assert raylite.write_dataset(ray.data.range(1000), "shop", "numbers").rows == 1000
         ```
     """
+    require_extra("`raylite.write_dataset`", "data", "pyarrow", "pandas")
     if api.uses_in_process_system():  # a task would find no system in its Ray cluster, and would start one
         raise NotAllowed(
             "`write_dataset` with `raylite.local()`",

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
 from pathlib import Path
 
 import click
 
+from raylite.policies.errors.extras import require_extra
 from raylite.router.cli.commands.common import data_dir_option
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.commands.target import open_target, resolve_target, url_option
@@ -35,8 +35,7 @@ def mcp(pattern: str | None, fork: bool, write: bool, url: str | None, data_dir:
     The command serves the Model Context Protocol on standard input and output, so the agent's host program must start
     it. By default, the agent can only list databases, read their schemas and run queries that do not write.
     """
-    if find_spec("mcp") is None:
-        raise click.ClickException("`raylite mcp` needs the `mcp` extra. Run: pip install 'raylite[mcp]'")
+    require_extra("`raylite mcp`", "mcp", "mcp")
     from contextlib import redirect_stdout
 
     from raylite.router.cli.printing.progress import console

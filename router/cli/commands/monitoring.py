@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from raylite.policies.errors.extras import require_extra
 from raylite.router.cli.commands.common import (
     data_dir_option,
     database_argument,
@@ -113,16 +114,11 @@ def ui(host: str, port: int, data_dir: Path | None) -> None:
     The URL that the command prints contains a secret key, which gives full access to all databases. The web page is
     served without TLS, so use an SSH tunnel for remote access.
 
-    The web page needs optional Python packages. Install them with `pip install '.[ui]'` in a clone of the raylite
-    repository.
+    The command needs raylite's `ui` extra.
     """
-    try:
-        from raylite.router.cli.ui.serving import serve as serve_pages
-    except ModuleNotFoundError as error:
-        raise click.ClickException(
-            f"The web page needs a package that is not installed ({error.name}). "
-            "In a clone of the raylite repository, run: pip install '.[ui]'"
-        ) from None
+    require_extra("`raylite ui`", "ui", "nicegui")
+    from raylite.router.cli.ui.serving import serve as serve_pages
+
     with open_cli_session(data_dir) as session:
         serve_pages(
             session,

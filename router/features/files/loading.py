@@ -11,6 +11,7 @@ from pathlib import Path
 
 from raylite.actors.platform.stop import CancellationToken
 from raylite.policies.errors import ParameterError
+from raylite.policies.errors.extras import require_extra
 from raylite.policies.features.table_load import BulkLoadTarget, ColumnType
 from raylite.policies.features.transfer import ImportCommittedReply, TransferFormat
 from raylite.policies.query import Mode, RayliteGeneratedSql
@@ -21,7 +22,7 @@ from raylite.router.execution.cursors import open_row_stream
 from raylite.router.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.router.execution.session_order import new_session_on_same_database
 from raylite.router.features.files.tables.batches import RowEncoder
-from raylite.router.features.files.tables.formats import Format, require_optional_dependency
+from raylite.router.features.files.tables.formats import Format
 from raylite.router.features.files.tables.options import Loaded, TableLoadOptions
 from raylite.router.features.files.tables.output import TableExportFile
 from raylite.router.features.files.tables.target import DESCRIBE_COLUMNS_SQL, TargetTable, check_table_name
@@ -43,7 +44,7 @@ async def load_table(
 
     See `Database.load`.
     """
-    require_optional_dependency("loading a table")
+    require_extra("loading a table", "files", "pyarrow")
     stop = _cancellation_token_for_timeout(asker, timeout)
     target = await describe_table(asker, table, stop.seconds_left)
     encoder, report = RowEncoder(target, options), partial(_report_progress, stop, progress)
@@ -110,7 +111,7 @@ async def export_table(
             "Name one table with `table=` or `--table`, or export the database to a .sql or .db file.",
         )
     if table_format is Format.PARQUET:
-        require_optional_dependency("writing Parquet")
+        require_extra("writing Parquet", "files", "pyarrow")
     stop = _cancellation_token_for_timeout(asker, timeout)
     target = await describe_table(asker, tables[0], stop.seconds_left)
     if not target.columns:

@@ -1,13 +1,12 @@
-"""The file formats for tables, and the check that the optional `files` dependencies are installed."""
+"""The file formats for tables."""
 
 from __future__ import annotations
 
 import enum
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.errors import ParameterError
 
 
 class Format(enum.StrEnum):
@@ -72,14 +71,6 @@ def choose_export_format(
             "Omit these options, or export to a .sql file.",
         )
     return found
-
-
-def require_optional_dependency(action: str, module: str = "pyarrow") -> None:
-    """Raise `NotAllowed` unless `module`, an optional dependency from `raylite[files]`, is installed."""
-    if find_spec(module) is None:
-        raise NotAllowed(
-            f"{action} without raylite's `files` extra", "Install it with `pip install 'raylite[files]'`."
-        )
 
 
 def _file_suffix_ignoring_gz(path: Path) -> str:

@@ -10,14 +10,11 @@ from typing import Any, Final
 import pyarrow as pa
 
 from raylite.policies.errors import ParameterError
+from raylite.policies.errors.extras import require_extra
 from raylite.router.features.files.tables.arrow_batches import ArrowToSqliteConverter
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_batches import CsvBatchReader
-from raylite.router.features.files.tables.formats import (
-    Format,
-    choose_load_format,
-    require_optional_dependency,
-)
+from raylite.router.features.files.tables.formats import Format, choose_load_format
 from raylite.router.features.files.tables.json_batches import read_json_batches
 from raylite.router.features.files.tables.options import TableLoadOptions
 from raylite.router.features.files.tables.target import TargetTable
@@ -137,7 +134,7 @@ class TableSourceReader:
         )
 
     def _read_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
-        require_optional_dependency("reading an Excel workbook", "openpyxl")
+        require_extra("reading an Excel workbook", "files", "openpyxl")
         from raylite.router.features.files.tables.xlsx_batches import XlsxSource  # noqa: PLC0415 - as for Parquet
 
         return XlsxSource(path, name, self._target_table, self._load_options, self.user_notes).read_batches(
