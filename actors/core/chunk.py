@@ -107,7 +107,7 @@ def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
     """Return a chunk's header and page count. Raise `Corrupt` if the header or the length is invalid."""
     if len(encoded) < _CHUNK_HEADER_STRUCT.size:
         raise Corrupt(
-            "a chunk of a log entry",
+            "the database's replication log",
             "header",
             f"the chunk has only {len(encoded)} bytes, too few for a header",
         )
@@ -122,7 +122,7 @@ def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
     ):
         where = _format_chunk_location(epoch, sequence, number)
         raise Corrupt(
-            "a chunk of a log entry",
+            "the database's replication log",
             where,
             f"the header is invalid (version {version}, kind {kind}, flags {flags})",
         )
@@ -130,7 +130,7 @@ def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
     if len(encoded) != expected:
         where = _format_chunk_location(epoch, sequence, number)
         raise Corrupt(
-            "a chunk of a log entry",
+            "the database's replication log",
             where,
             f"the chunk has {len(encoded)} bytes, but its header says {expected}",
         )
@@ -185,7 +185,7 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[ChunkHeader, ChunkPages]:
     if not all(one < other for one, other in pairwise((0, *numbers, header.database_page_count + 1))):
         where = _format_chunk_location(header.epoch, header.entry_sequence, header.index_in_entry)
         raise Corrupt(
-            "a chunk of a log entry",
+            "the database's replication log",
             where,
             f"the page numbers are out of order or outside the range 1 to {header.database_page_count}",
         )

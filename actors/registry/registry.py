@@ -626,7 +626,7 @@ class Registry:
             await self._follower_node_monitor.ensure_followers_in_regions((region,))
             if region not in (regions := await self._follower_node_monitor.regions()):
                 raise InvalidName(
-                    region, f"the region has no usable node. The regions are {', '.join(regions)}"
+                    region, f"the region has no usable node; the available regions are: {', '.join(regions)}"
                 )
         async with self._database_entry_store.lock_database_name(name):
             entry = await self._database_entry_store.get(name, database_id)

@@ -46,7 +46,7 @@ def translate_error(error: Exception, path: str) -> Error:
                 "the result contains text that is not valid UTF-8; select the value with CAST(... AS BLOB)"
             )
         case apsw.BindingsError():
-            return ParameterError(str(error).rstrip(" .!").replace("  ", " "))
+            return ParameterError(str(error).partition("Current offset")[0].rstrip(" .!").replace("  ", " "))
         case apsw.Error():
             return _translate_sqlite_error(error, path)
         case _:

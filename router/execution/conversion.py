@@ -116,8 +116,20 @@ def _buffer_to_bytes(value: Any, position: int) -> bytes:
 
 
 def _unsupported_type_error(value: object, position: int) -> ParameterError:
+    if isinstance(value, list | tuple | set | frozenset):
+        advice = (
+            "Each value needs its own `?`: write `bind(*values)` or `execute(sql, values)`. "
+            "To store a list as one value, convert it with `json.dumps`."
+        )
+    elif isinstance(value, dict):
+        advice = (
+            "For named parameters, write `execute(sql, values)`. "
+            "To store a dict as one value, convert it with `json.dumps`."
+        )
+    else:
+        advice = "Convert the value first, for example with `str` or `float`."
     return ParameterError(
         f"parameter {position}: unsupported type {type_name(value)}; "
         "expected None, a number, a str, a date or time, or a bytes-like object",
-        "Convert the value first, for example with `str`, `float` or `json.dumps`.",
+        advice,
     )

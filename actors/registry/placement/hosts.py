@@ -193,7 +193,7 @@ class HostPool:
                 "Try again later, add a node, or raise host_capacity, hosts_per_node or the limit on open files.",
             )
         if waited_seconds >= limits.ACTOR_START_TIMEOUT_SECONDS:
-            raise Unreachable(actor, f"no host in region {group.region!r} is ready to run it")
+            raise Unreachable(actor, f"no shared process in region {group.region!r} started in time")
         for one in loads:
             if (
                 one.max_primaries_and_replicas

@@ -262,7 +262,8 @@ async def query_change_feed_tables(
 def feed_not_enabled_error(asker: QueryExecutor) -> ParameterError:
     """Return the error for a database whose feed was never enabled."""
     return ParameterError(
-        f"database {asker.router.name!r} has no change feed", "Call `enable_changes()` for its tables first."
+        f"database {asker.router.name!r} has no change feed",
+        f"Call `enable_changes(TABLE)`, or run `raylite tail {asker.router.name} --table TABLE --enable`.",
     )
 
 

@@ -107,7 +107,7 @@ async def export_table(
     """Stream one snapshot of a table into a file. See `Database.export`."""
     if len(tables) != 1:
         raise ParameterError(
-            f"a {table_format} file holds one table, but {len(tables)} were named",
+            f"an export as {table_format} needs the name of exactly one table",
             "Name one table with `table=` or `--table`, or export the database to a .sql or .db file.",
         )
     if table_format is Format.PARQUET:

@@ -19,7 +19,7 @@ def db():
     with raylite.local():
         database = raylite.connect("shop", create=True)
         database.exec("CREATE TABLE t (id INTEGER PRIMARY KEY, v); CREATE TABLE u (id INTEGER PRIMARY KEY)")
-        assert "no change feed" in refusal("tail", "shop", "--after", "now")
+        assert "raylite tail shop --table TABLE --enable" in refusal("tail", "shop", "--after", "now")
         cli("tail", "shop", "--table", "t", "--table", "u", "--enable", "--no-follow")
         yield database
 

@@ -112,7 +112,7 @@ def detect_import_format(name: str, head: bytes, encoding: str) -> TransferForma
     if found := _guess_tabular_file_format(name, head[:_FORMAT_DETECTION_BYTES].decode(encoding, "replace")):
         raise ParameterError(
             f"{name} looks like {found}, not SQL",
-            "Load it into a table with `raylite import NAME --file FILE --table TABLE`, "
+            "Load it into a table with `raylite import NAME FILE --table TABLE`, "
             "or with `db.load(table, path)` in Python.",
         )
     return TransferFormat.SQL
