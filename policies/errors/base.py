@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Final
+
+NOTHING_APPLIED: Final = "Nothing was applied."
 
 
 class Error(Exception):
@@ -46,6 +48,12 @@ class Error(Exception):
         if advice:
             self.advice = advice
             self.args = (*self.args, advice)
+
+
+def omit_write_outcome(error: Error) -> None:
+    """Remove "Nothing was applied" from the message of an error whose request could not have written."""
+    if error.outcome == NOTHING_APPLIED:
+        error.outcome = ""
 
 
 def _classes_by_name(root: type[Error]) -> dict[str, type[Error]]:

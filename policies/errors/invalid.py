@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from raylite.policies.errors.base import Error
+from raylite.policies.errors.base import NOTHING_APPLIED, Error
 from raylite.policies.errors.name_rules import is_database_id, violated_name_rule
-
-_NOT_APPLIED_MESSAGE = "Nothing was applied."
 
 
 class Invalid(Error):
@@ -23,7 +21,7 @@ class StatementError(Invalid):
         offset: The position of the error in the SQL, or -1 if SQLite gave none.
     """
 
-    outcome = _NOT_APPLIED_MESSAGE
+    outcome = NOTHING_APPLIED
 
     def __init__(self, message: str, code: int = 1, offset: int = -1) -> None:
         super().__init__(message, code, offset)
@@ -51,7 +49,7 @@ class NotAllowed(Invalid):
         instead: Advice on what to do instead of the rejected operation.
     """
 
-    outcome = _NOT_APPLIED_MESSAGE
+    outcome = NOTHING_APPLIED
 
     def __init__(self, what: str, instead: str) -> None:
         super().__init__(what, instead)
@@ -68,7 +66,7 @@ class ParameterError(Invalid):
         message: What is wrong with the argument.
     """
 
-    outcome = _NOT_APPLIED_MESSAGE
+    outcome = NOTHING_APPLIED
 
     def __init__(self, message: str, advice: str = "") -> None:
         super().__init__(message)
@@ -90,7 +88,7 @@ class LimitExceeded(Invalid):
     """
 
     http_status = 413
-    outcome = _NOT_APPLIED_MESSAGE
+    outcome = NOTHING_APPLIED
     advice = "Split the work into smaller requests."
 
     def __init__(self, what: str, size: int | float, limit: int | float, unit: str, advice: str = "") -> None:
@@ -111,7 +109,7 @@ class Cancelled(Invalid):
         what: The query or transaction that was cancelled.
     """
 
-    outcome = _NOT_APPLIED_MESSAGE
+    outcome = NOTHING_APPLIED
 
     def __init__(self, what: str) -> None:
         super().__init__(what)
@@ -132,7 +130,7 @@ class FunctionError(Invalid):
         traceback: The traceback in the function's process, or "".
     """
 
-    outcome = _NOT_APPLIED_MESSAGE
+    outcome = NOTHING_APPLIED
 
     def __init__(self, function: str, reason: str, traceback: str = "", advice: str = "") -> None:
         super().__init__(function, reason, traceback)

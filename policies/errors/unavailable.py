@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylite.policies.errors.base import Error
+from raylite.policies.errors.base import NOTHING_APPLIED, Error
 
 _QUERY_NOT_RUN_MESSAGE = "The query was not run."
 
@@ -65,7 +65,7 @@ class Unreachable(Unavailable):
         reason: What went wrong.
     """
 
-    outcome = "Nothing was applied."
+    outcome = NOTHING_APPLIED
     advice = "Try again, and run `raylite status` if the error persists."
 
     def __init__(self, what: str, reason: str, advice: str = "") -> None:
@@ -147,7 +147,7 @@ class Interrupted(Unavailable):
         what: The interrupted operation.
     """
 
-    outcome = "Nothing was applied."
+    outcome = NOTHING_APPLIED
     advice = "Try again."
 
     def __init__(self, what: str, advice: str = "") -> None:
@@ -206,7 +206,7 @@ class StorageFull(Unavailable):
     """
 
     http_status = 507
-    outcome = "Nothing was applied."
+    outcome = NOTHING_APPLIED
     advice = "Free space on that disk, then try again."
 
     def __init__(self, what: str, message: str) -> None:

@@ -10,6 +10,7 @@ import click
 
 from raylite.actors.cluster import uv_run
 from raylite.policies.errors import Error, Invalid
+from raylite.policies.errors.base import omit_write_outcome
 from raylite.router.cli.commands.cold import cold
 from raylite.router.cli.commands.databases import (
     create,
@@ -69,6 +70,9 @@ EXIT_STATUS_HELP: Final = {
     ): "The request was invalid, for example because of a SQL error or an unknown database. "
     "A retry fails in the same way.",
 }
+_COMMANDS_THAT_ONLY_READ: Final = frozenset(
+    {"export", "info", "insights", "list", "logs", "queries", "status", "tail", "top", "usage", "verify"}
+)
 
 
 class RootCommandGroup(Group):
@@ -80,6 +84,8 @@ class RootCommandGroup(Group):
             with uv_run.disable_uv_env_upload():
                 return super().invoke(ctx)
         except Error as error:
+            if ctx.invoked_subcommand in _COMMANDS_THAT_ONLY_READ:
+                omit_write_outcome(error)
             output.print_error(error)
             sys.exit(EXIT_INVALID_REQUEST if isinstance(error, Invalid) else EXIT_FAILED)
 

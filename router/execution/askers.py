@@ -102,7 +102,7 @@ class PrimaryAsker:
             return None
         query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)
         reply = self.router.try_read_on_calling_thread(query, None, waits=True)
-        return response_or_raise(reply) if reply else None
+        return response_or_raise(reply, mode, statements) if reply else None
 
     async def run_query(
         self,
@@ -114,4 +114,5 @@ class PrimaryAsker:
         """Run a query and return its response. If the caller is cancelled, a write may still take effect."""
         given = resolve_timeout_seconds(seconds, self.seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
-        return response_or_raise(await self.router.run_query(query, permit))
+        reply = await self.router.run_query(query, permit)
+        return response_or_raise(reply, mode, statements)

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any, overload
 import msgspec
 
 from raylite.policies.errors import PartlyApplied, StatementError
-from raylite.policies.query import Answer, Rows, Value, error_from_failure
+from raylite.policies.errors.base import omit_write_outcome
+from raylite.policies.query import Answer, Mode, Rows, Statement, Value, error_from_failure
+from raylite.policies.sql.tokens import statement_type_keyword
 from raylite.router.execution import frames, previews
 from raylite.router.execution.json_encoding import make_json_encodable
 from raylite.router.execution.records import Record, record_class_for_columns
@@ -280,8 +282,18 @@ class TimedQueryResponse(msgspec.Struct, frozen=True):
     round_trip_ms: float
 
 
-def response_or_raise(reply: QueryReply) -> TimedQueryResponse:
-    """Return the successful response in a `QueryReply`, or raise the error that the `QueryReply` carries."""
+def response_or_raise(
+    reply: QueryReply, mode: Mode | None = None, statements: tuple[Statement, ...] = ()
+) -> TimedQueryResponse:
+    """Return the successful response in a `QueryReply`, or raise the error that the `QueryReply` carries.
+
+    If the query's `mode` and `statements` show that it only reads, the message does not mention writes.
+    """
     if isinstance(reply.answer, Answer):
         return TimedQueryResponse(reply.answer, reply.attempts, reply.round_trip_ms)
-    raise error_from_failure(reply.answer)
+    error = error_from_failure(reply.answer)
+    if mode in (Mode.RUN, Mode.BATCH) and all(
+        statement_type_keyword(one.sql) in ("SELECT", "VALUES", "EXPLAIN") for one in statements
+    ):
+        omit_write_outcome(error)
+    raise error

@@ -109,7 +109,7 @@ class SessionAsker:
             reply = self.router.try_read_on_calling_thread(query, state.bookmark, waits=seconds > 0)
             if reply is not None:
                 self.advance_bookmark(reply.answer.bookmark)
-            return None if reply is None or self._foreign else response_or_raise(reply)
+            return None if reply is None or self._foreign else response_or_raise(reply, mode, statements)
         finally:
             self._query_order_lock.release()
 
@@ -129,7 +129,8 @@ class SessionAsker:
         read = self.try_read_on_calling_thread(mode, statements, 0.0)
         if read is not None:
             return read
-        return response_or_raise(await self.run_in_session_order(Query, mode, statements, left, permit))
+        reply = await self.run_in_session_order(Query, mode, statements, left, permit)
+        return response_or_raise(reply, mode, statements)
 
     async def run_in_session_order(
         self,

@@ -220,7 +220,7 @@ class TransactionExecutor:
             is_on_event_loop = reply is None
             reply = reply or await request.reply
             self._record_response(reply.answer)
-            asked = response_or_raise(reply)
+            asked = response_or_raise(reply, mode, statements)
             self._has_applied_writes = self._is_commit_sent and asked.answer.wrote
             if asked.answer.wrote and self._session.recalls:
                 self._session.recalls = last_rowid_and_changes_after_query(

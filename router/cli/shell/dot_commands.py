@@ -19,7 +19,8 @@ from typing import Final, Protocol, TypeVar
 from rich.cells import cell_len
 
 from raylite.policies import limits
-from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.errors import Error, NotAllowed, ParameterError
+from raylite.policies.errors.base import omit_write_outcome
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.policies.sql.tokens import find_statement_end_offset
 from raylite.router.cli.printing.escaping import escape_control_characters
@@ -124,6 +125,17 @@ def find_command(name: str) -> DotCommand:
 
 def run(shell: ShellState, line: str) -> None:
     """Run a dot command, such as `.tables`. Arguments are quoted as in a POSIX shell, and a final `;` is ignored."""
+    command = None
+    try:
+        command, arguments = _parse_command(shell, line)
+        command.function(shell, *arguments)
+    except Error as error:
+        if command is None or command.function is not _import_file:
+            omit_write_outcome(error)
+        raise
+
+
+def _parse_command(shell: ShellState, line: str) -> tuple[DotCommand, list[str]]:
     try:
         name, *arguments = shlex.split(line.removesuffix(";"))
     except ValueError:
@@ -135,7 +147,7 @@ def run(shell: ShellState, line: str) -> None:
         inspect.signature(command.function).bind(shell, *arguments)
     except TypeError:
         raise _make_usage_error(command.name) from None
-    command.function(shell, *arguments)
+    return command, arguments
 
 
 def _register_command(

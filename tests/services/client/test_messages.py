@@ -25,3 +25,29 @@ def test_wrong_number_of_values_gives_only_the_two_counts(db):
     with pytest.raises(raylite.ParameterError) as raised:
         db.execute("SELECT ?")
     assert raised.value.summary.endswith("uses 1 and there are 0 supplied")
+
+
+@pytest.mark.parametrize(
+    ("sql", "outcome"),
+    [
+        ("SELECT * FROM missing", ""),
+        ("WITH c AS (SELECT 1) SELECT * FROM missing", ""),
+        ("WITH c AS (SELECT 1) DELETE FROM missing", " Nothing was applied."),
+    ],
+)
+def test_only_a_failed_write_says_that_nothing_was_applied(db, sql, outcome):
+    def in_transaction(sql):
+        with db.transaction() as transaction:
+            transaction.execute(sql)
+
+    for run in (
+        db.execute,
+        db.with_session().execute,
+        in_transaction,
+        lambda sql: db.batch(["SELECT 1", sql]),
+    ):
+        with pytest.raises(raylite.StatementError) as raised:
+            run(sql)
+        assert str(raised.value) == "no such table: missing (SQLite error code 1)" + (
+            outcome and f".{outcome}"
+        )
