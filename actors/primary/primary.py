@@ -499,11 +499,18 @@ class Primary(ActorService):
     def _log_timestamp_us(self) -> int:
         """Return the timestamp for new log entries, in Unix microseconds.
 
-        It follows the clocks of a majority of followers or, until those are known, this machine's clock.
+        It is this machine's clock, unless a majority of followers contradict it. Their clocks are known only to within
+        a round trip, which would date a write before it was sent, or after it was acknowledged.
         """
         leader = self.replicator.state_machine.leader if self.replicator else None
         clock_us = leader.monotonic_to_unix_offset_us if leader else None
-        return wall_us() if clock_us is None else clock_us + int(boottime() * 1e6)
+        own_us = wall_us()
+        quorum_us = own_us if clock_us is None else clock_us + int(boottime() * 1e6)
+        return (
+            own_us
+            if abs(quorum_us - own_us) < limits.MAX_FOLLOWER_CLOCK_SKEW_SECONDS * 1e6 / 2
+            else quorum_us
+        )
 
     def start_log_replay(self, position: Bookmark) -> None:
         """In the background, replay the log into the database file up to `position`, and then open the file.
