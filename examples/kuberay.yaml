@@ -26,7 +26,7 @@
 #
 # Head node: while the head pod is away, no actor can start, wake or restart. With `gcsFaultToleranceOptions` and a
 # Redis server, awake databases keep serving, and the cluster continues when the pod returns. Without it, the workers
-# must restart too; then repeat `raylite up`. See docs/operations/head-node.md.
+# must restart too; then repeat `raylite up`. See docs/operations/nodes.md.
 #
 # Autoscaling: raylite runs only on the groups with the label raylite.io/storage, so further groups can scale down.
 

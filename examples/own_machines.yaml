@@ -21,7 +21,7 @@
 #
 # Head node: without it, awake databases on the workers keep serving for a day (RAY_gcs_rpc_server_reconnect_timeout_s),
 # but no actor can start, wake or restart. To continue afterwards, restart Ray on every machine and repeat `raylite up`.
-# To avoid that restart, add RAY_REDIS_ADDRESS=HOST:PORT to the head node's variables. See docs/operations/head-node.md.
+# To avoid that restart, add RAY_REDIS_ADDRESS=HOST:PORT to the head node's variables. See docs/operations/nodes.md.
 #
 # Firewalls: add `--set actor_ports=9000-9099` to `raylite up`, and open that range in addition to Ray's ports.
 

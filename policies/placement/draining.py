@@ -1,4 +1,4 @@
-"""Finds the Ray node to drain, and checks that another usable node remains (docs/operations/draining.md)."""
+"""Finds the Ray node to drain, and checks that another usable node remains (docs/reference/draining.md)."""
 
 from __future__ import annotations
 

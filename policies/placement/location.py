@@ -1,4 +1,4 @@
-"""Decides in which regions a database is stored, and what its followers survive (docs/guides/data-location.md)."""
+"""Decides in which regions a database is stored, and what its followers survive (docs/reference/data-location.md)."""
 
 from __future__ import annotations
 

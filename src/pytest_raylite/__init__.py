@@ -1,4 +1,4 @@
-"""The pytest plugin that provides the `raylite_db` fixture (docs/guides/testing.md).
+"""The pytest plugin that provides the `raylite_db` fixture (docs/guides/connecting.md).
 
 pytest imports the plugin wherever raylite is installed. The plugin is a separate package, so that raylite itself is
 imported only when a test uses the fixture.

@@ -16,7 +16,7 @@ from raylite.actors.cluster import ray_actors, ray_calls
 from raylite.router.execution.background import background
 
 REGISTRY_BACK_SECONDS = 30
-"""So long after the registry hangs a database can be created again, at the latest (docs/operations/failures.md)."""
+"""So long after the registry hangs a database can be created again, at the latest (docs/reference/failures.md)."""
 
 
 def wake(pid: int) -> None:

@@ -39,5 +39,5 @@ def test_reference_omits_exactly_the_internal_members():
 
 @pytest.mark.parametrize("module", PUBLIC_MODULES)
 def test_manual_lists_every_module_that_the_surface_check_covers(module):
-    section = (DOCS / "operations/upgrades.md").read_text().partition("## The public API")[2]
+    section = (DOCS / "reference/compatibility.md").read_text().partition("## The public API")[2]
     assert f"`{module}`" in section.partition("\n## ")[0]

@@ -19,7 +19,7 @@ REFERENCE = {
     "metrics": metrics,
     "http": http,
 }
-WITH_FIGURES = ("README.md", "docs/performance.md")
+WITH_FIGURES = ("README.md", "docs/performance.md", "docs/internals/benchmarks.md")
 
 
 def generate() -> dict[str, str]:

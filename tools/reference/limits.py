@@ -11,7 +11,7 @@ from tools.reference.markdown import page, table
 INTRODUCTION = """\
 The limits are constants in `policies/limits.py`. Only those described as defaults can be changed.
 Query and transaction timeouts, result sizes, SQLite's memory and the lease are [settings](settings.md).
-Requests to D1's routes must also stay within [D1's own SQL limits](../guides/moving-from-d1.md)."""
+Requests to D1's routes must also stay within [D1's own SQL limits](../reference/d1.md)."""
 
 SECTIONS = {
     "Sizes": """DATABASE_BYTES NAME_CHARACTERS SQL_BYTES PARAMETERS VALUE_BYTES ROW_BYTES SCRIPT_BYTES BATCH_STATEMENTS

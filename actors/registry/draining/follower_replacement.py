@@ -1,4 +1,4 @@
-"""Replaces the followers of draining nodes in every database (docs/operations/draining.md)."""
+"""Replaces the followers of draining nodes in every database (docs/reference/draining.md)."""
 
 from __future__ import annotations
 

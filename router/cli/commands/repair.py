@@ -239,7 +239,7 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
     meanwhile. raylite does the same by itself when Ray drains a node, for example after a spot notice.
 
     The command waits until raylite has left the node, and fails if that takes longer than --timeout. The drain then
-    continues in the background, and you can repeat the command. See docs/operations/draining.md.
+    continues in the background, and you can repeat the command. See docs/reference/draining.md.
     """
     from raylite.router.admin.draining import drain_node, undrain_node
     from raylite.router.cli.printing.progress import show_progress_spinner

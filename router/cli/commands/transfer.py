@@ -255,7 +255,7 @@ def import_file_command(
     database that has no tables.
 
     With --table, the command appends the file's rows to that table and matches the columns by name. Standard error
-    shows what raylite assumed about the file. See docs/guides/loading.md.
+    shows what raylite assumed about the file. See docs/reference/files.md.
     """
     from raylite.router.cli.connecting import connect_to_target
     from raylite.router.cli.printing.progress import transfer_progress_bar

@@ -47,7 +47,7 @@ def run_program(source, url, token):
 
 
 def test_guide_example(url, tokens):
-    (example,) = [one for one in examples("docs/guides/connecting.md") if one.language == "python"]
+    (example,) = [one for one in examples("docs/guides/connecting.md") if "raylite.connect()" in one.code]
     assert run_program(example.code, url, tokens["write"]) == example.output
 
 

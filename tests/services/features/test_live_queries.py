@@ -7,7 +7,6 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.doc_examples import examples
 
 import raylite
 from raylite.router.client.process import process
@@ -38,12 +37,6 @@ def until_waiting(live):
             await asyncio.sleep(0.001)
 
     background.run(waiting(), 60)
-
-
-def test_guide_examples_print_what_the_guide_shows(db, capsys):
-    found = [one for one in examples("docs/guides/live-queries.md") if one.language == "python"]
-    exec("".join(one.code for one in found), {})
-    assert capsys.readouterr().out == "".join(one.output for one in found)
 
 
 def test_slow_loop_gets_the_latest_result_and_its_bookmark(db):

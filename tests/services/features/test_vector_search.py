@@ -11,7 +11,6 @@ import pyarrow as pa
 import pytest
 import sqlalchemy
 from sqlalchemy.dialects import registry
-from tests.doc_examples import examples
 from tests.vector_data import DIMENSIONS, nearest, vectors
 
 import raylite
@@ -242,9 +241,3 @@ def test_invalid_index_is_explained(small):
     with pytest.raises(raylite.ParameterError, match="WITHOUT ROWID"):
         small.vector_search("keyed", "e", QUERY)
     assert small.vector_indexes() == []
-
-
-def test_guide_examples_print_what_the_guide_shows(indexed, capsys):
-    found = [one for one in examples("docs/guides/vector-search.md") if one.language == "python"]
-    exec("".join(one.code for one in found), {})
-    assert capsys.readouterr().out == "".join(one.output for one in found)

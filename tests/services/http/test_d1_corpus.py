@@ -12,7 +12,7 @@ from tests.compat.d1_corpus.groups import GROUPS
 from tests.compat.d1_corpus.request import Request
 from tests.services.d1_client import Client, served
 
-DOCUMENT = Path(__file__).parents[3] / "docs/guides/moving-from-d1.md"
+DOCUMENT = Path(__file__).parents[3] / "docs/internals/testing.md"
 
 Pair = tuple[Request, object, object]
 """A request, raylite's answer, D1's."""

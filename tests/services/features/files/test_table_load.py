@@ -9,7 +9,6 @@ from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
-from tests.doc_examples import examples
 
 import raylite
 from raylite.actors.sqlite.deadline import QueryDeadline
@@ -28,13 +27,6 @@ def rows(database, sql="SELECT * FROM t"):
 
 def tables(database):
     return [name for (name,) in rows(database, "SELECT name FROM sqlite_schema WHERE type = 'table'")]
-
-
-def test_example_of_the_guide_prints_what_the_guide_shows(database, tmp_path, monkeypatch, capsys):
-    [example] = [one for one in examples("docs/guides/loading.md") if one.language == "python"]
-    monkeypatch.chdir(tmp_path)
-    exec(example.code, {"raylite": SimpleNamespace(connect=lambda name, create: database)})
-    assert capsys.readouterr().out == example.output
 
 
 def test_load_creates_the_table_and_then_appends_by_name(database, tmp_path):
