@@ -70,6 +70,27 @@ EXIT_STATUS_HELP: Final = {
     ): "The request was invalid, for example because of a SQL error or an unknown database. "
     "A retry fails in the same way.",
 }
+_COMMANDS_BY_SYNONYM: Final = {
+    "start": "up",
+    "init": "up",
+    "stop": "down",
+    "shutdown": "down",
+    "query": "execute",
+    "sql": "execute",
+    "run": "execute",
+    "connect": "shell",
+    "ls": "list",
+    "databases": "list",
+    "drop": "delete",
+    "rm": "delete",
+    "load": "import",
+    "dump": "export",
+    "branch": "fork",
+    "clone": "fork",
+    "migrate": "migrations apply",
+    "version": "--version",
+}
+"""What other tools call raylite's commands. A suggestion by spelling would offer `top` for `stop`."""
 _COMMANDS_THAT_ONLY_READ: Final = frozenset(
     {"export", "info", "insights", "list", "logs", "queries", "status", "tail", "top", "usage", "verify"}
 )
@@ -77,6 +98,14 @@ _COMMANDS_THAT_ONLY_READ: Final = frozenset(
 
 class RootCommandGroup(Group):
     """The top-level command, which turns raylite's errors into a line on standard error and an exit status."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command, or suggest the one that a synonym stands for."""
+        if args[0] in _COMMANDS_BY_SYNONYM and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean `raylite {_COMMANDS_BY_SYNONYM[args[0]]}`?")
+        return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> object:
         """Run a command and report its errors."""

@@ -94,6 +94,17 @@ class Group(Command, click.Group):
         """The names of the commands under each heading."""
         return self._command_names_by_heading or {"Commands": list(self.commands)}
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the subcommand. `help [COMMAND]` means `[COMMAND] --help`."""
+        if args[0] == "help" and not ctx.resilient_parsing:
+            if len(args) == 1:
+                click.echo(ctx.get_help())
+                ctx.exit()
+            args = [*args[1:], "--help"]
+        return super().resolve_command(ctx, args)
+
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of the commands in the order of the help."""
         return [name for names in self.command_names_by_heading.values() for name in names]

@@ -25,7 +25,8 @@ from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Error, NotAllowed
+from raylite.policies.errors import Error, NotAllowed, ParameterError
+from raylite.policies.errors.name_rules import violated_name_rule
 from raylite.policies.jurisdictions import find_jurisdiction, id_suffix_of
 from raylite.policies.system import (
     REGION_OF_UNLABELLED_NODES,
@@ -178,6 +179,11 @@ def restore(
     overrides: Mapping[str, float | str] | None = None,
 ) -> cluster.RecoveredSystem:
     """Copy the backup at `place` into the cold storage of an empty data directory, and start a system from it."""
+    if not violated_name_rule(place) and not Path(place).exists():
+        raise ParameterError(
+            f"there is no backup folder {place!r}",
+            f"To return one database to an earlier state, run `raylite time-travel restore {place} --timestamp TIME`.",
+        )
     retention_days_to_seconds(retention)  # validate before the long copy
     path = data_directory(data_dir)
     for store in (cold, place):
@@ -185,7 +191,8 @@ def restore(
     if cluster.find_running_cluster(path) is not None:
         raise NotAllowed(
             f"Restoring into the data directory of a running system ({path})",
-            "Use --data to give an empty directory.",
+            "Use --data to give an empty directory. "
+            "To return one database to an earlier state, use `raylite time-travel restore`.",
         )
     directory = DataDirectory(path)
     own, held = cold_location.choose_cold_storage_address(directory, cold), directory.read_contents()
