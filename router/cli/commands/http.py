@@ -74,7 +74,7 @@ _PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True
     default=0.0,
     show_default=True,
     metavar="N",
-    help="Limit each HTTP client to N requests per second. 0 means no limit.",
+    help="Allow each API token N requests per second at each gateway. 0 means no limit.",
 )
 @click.option(
     "--insecure",

@@ -63,7 +63,10 @@ def migrations() -> None:
 @migrations.command(
     examples=["# Creates migrations/0001_add_orders.sql", 'raylite migrations create shop "add orders"']
 )
-@argument("name", "The name of the database that the migration is for.")
+@argument(
+    "name",
+    "A database name, as wrangler requires. It does not affect the file, which you can apply to any database.",
+)
 @argument("message", "A short description, which becomes part of the file name.")
 @folder_option
 @json_option

@@ -236,7 +236,8 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
     """Move raylite off a node, so that you can stop the node.
 
     raylite moves its actors to other nodes, and replaces the node's followers in every database. Writes continue
-    meanwhile. raylite does the same by itself when Ray drains a node, for example after a spot notice.
+    meanwhile. raylite does the same by itself when Ray drains a node. Neither watches for a cloud provider's spot
+    notices, so run this command from your termination handler.
 
     The command waits until raylite has left the node, and fails if that takes longer than --timeout. The drain then
     continues in the background, and you can repeat the command. See docs/reference/draining.md.
