@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
+from click.core import ParameterSource
 
 from raylite.router.cli.commands.help import argument
 from raylite.router.client.moments import MAX_CLOCK_SKEW_SECONDS
@@ -26,6 +27,12 @@ UNKNOWN_REGION_HELP: Final = (
     "Otherwise it causes only a warning, because a node in that region may join later."
 )
 
+
+def none_unless_given(context: click.Context, parameter: click.Parameter, value: object) -> object:
+    """Replace the value of an option that the user omitted with None. This is a Click callback."""
+    return None if context.get_parameter_source(str(parameter.name)) is ParameterSource.DEFAULT else value
+
+
 database_argument = argument("name", "The name of the database.")
 database_pattern_argument = argument(
     "pattern",
@@ -42,6 +49,7 @@ data_dir_option = click.option(
     help="The data directory.  [default: $RAYLITE_DATA, or ~/.raylite]",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 client_region_option = click.option(
     "--region",
     default=None,
@@ -60,7 +68,9 @@ create_if_missing_option = click.option(
     "create_it",
     default=True,
     show_default=True,
-    help="Whether to create the database if it does not exist.",
+    callback=none_unless_given,
+    help="Whether to create the database if it does not exist. If you give neither option and another database has "
+    "a similar name, the command asks first at a terminal, and warns elsewhere.",
 )
 simulated_regions_option = click.option(
     "--regions",
@@ -92,7 +102,7 @@ retention_after_recovery_option = click.option(
 @contextmanager
 def open_cli_session(data_dir: Path | None) -> Generator[CliSession]:
     """Connect to the running system of a data directory, and yield a `CliSession` for the `with` block."""
-    from raylite.router.cli.commands.suggestions import suggest_database_name_if_not_found
+    from raylite.router.cli.connecting import suggest_database_name_if_not_found
     from raylite.router.cli.session import CliSession
 
     with CliSession.connect_to_running_system(data_dir) as session, suggest_database_name_if_not_found():

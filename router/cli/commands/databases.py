@@ -18,6 +18,7 @@ from raylite.router.cli.commands.common import (
     database_pattern_argument,
     json_option,
     open_cli_session,
+    yes_option,
 )
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.printing import output
@@ -223,7 +224,7 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
 
 @click.command(cls=Command, examples=["raylite delete shop", "raylite delete shop --yes"])
 @database_argument
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @data_dir_option
 @json_option
 def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:

@@ -101,7 +101,7 @@ def execute(
     no_header: bool,
     timeout: float | None,
     region: str | None,
-    create_it: bool,
+    create_it: bool | None,
     url: str | None,
     data_dir: Path | None,
     as_json: bool,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import AbstractContextManager
+from collections.abc import Generator
+from contextlib import contextmanager
 from pathlib import Path
 
 import click
@@ -63,6 +64,14 @@ def resolve_target(name: str | None, url: str | None, data_dir: Path | None, *, 
     return str(DatabaseUrl(chosen.gateway, name)) if chosen else name
 
 
-def open_target(target: str, data_dir: Path | None) -> AbstractContextManager[object]:
+@contextmanager
+def open_target(target: str, data_dir: Path | None) -> Generator[None]:
     """Join the running system for a `with` block, unless the target is a URL."""
-    return reserve_stdout_for_results() if is_url(target) else open_cli_session(data_dir)
+    from raylite.router.cli.connecting import suggest_database_name_if_not_found
+
+    if is_url(target):
+        with reserve_stdout_for_results(), suggest_database_name_if_not_found(target):
+            yield
+    else:
+        with open_cli_session(data_dir):
+            yield

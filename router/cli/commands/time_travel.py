@@ -18,11 +18,13 @@ from raylite.router.cli.commands.common import (
     retention_after_recovery_option,
     simulate_wan_option,
     simulated_regions_option,
+    yes_option,
 )
 from raylite.router.cli.commands.help import Command, Group, argument
 from raylite.router.cli.exit_status import EXIT_FAILED
 from raylite.router.cli.lifecycle.settings import parse_setting_overrides
 from raylite.router.cli.printing import output
+from raylite.router.client.moments import parse_bookmark_or_none, parse_past_time_us
 
 timestamp_option = click.option(
     "--timestamp",
@@ -87,20 +89,27 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
 @database_argument
 @timestamp_option
 @bookmark_option
+@yes_option
 @data_dir_option
 @json_option
 def time_travel_restore(
-    name: str, timestamp: str | None, bookmark: str | None, data_dir: Path | None, as_json: bool
+    name: str, timestamp: str | None, bookmark: str | None, yes: bool, data_dir: Path | None, as_json: bool
 ) -> None:
     """Restore a database to a timestamp or bookmark.
 
     Give either --timestamp or --bookmark. The restore replaces the database's contents in a single new write, so open
     sessions keep working. The command prints the bookmark of the state just before the restore. To undo the restore,
     run the command again with that bookmark.
+
+    At a terminal, the command asks for confirmation. It does not ask if its input or output is redirected.
     """
     moment = _timestamp_or_bookmark(timestamp, bookmark)
     if moment is None:
         raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
+    if not yes and output.is_at_terminal():
+        if parse_bookmark_or_none(moment) is None:  # "10 minutes ago" must not move while the question waits
+            moment = f"{parse_past_time_us(moment) / 1_000_000:.6f}"
+        click.confirm(f"Replace the contents of {name!r} with that earlier state?", abort=True, err=True)
     with open_cli_session(data_dir) as session:
         found = session.restore(name, moment)
         output.print_key_value_pairs({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)

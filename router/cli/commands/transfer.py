@@ -243,7 +243,7 @@ def import_file_command(
     key: str | None,
     sheet: str | None,
     timeout: float | None,
-    create_it: bool,
+    create_it: bool | None,
     url: str | None,
     data_dir: Path | None,
     as_json: bool,

@@ -43,7 +43,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
     printer: ResultPrinter
     target: str
     region: str | None
-    create: bool
+    create: bool | None
     timeout: float | None
 
     def run_sql(self, sql: str) -> None:
@@ -123,9 +123,9 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         If the first statement would fail in an empty database, a missing database is not created, and
         `DatabaseNotFound` is raised.
         """
-        reason = _compile_error_in_empty_database(statements) if self.create else ""
+        reason = _compile_error_in_empty_database(statements) if self.create is not False else ""
         try:
-            return connect_to_target(self.target, create=self.create and not reason, region=self.region)
+            return connect_to_target(self.target, create=False if reason else self.create, region=self.region)
         except DatabaseNotFound as error:
             if reason:
                 error.advice = (

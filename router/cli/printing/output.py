@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
@@ -32,6 +33,14 @@ _LABELS_BY_JSON_KEY: Final = {
     "upload": "upload to cold storage",
 }
 """Readable headings for the JSON keys that are not self-explanatory."""
+
+
+def is_at_terminal() -> bool:
+    """Return whether standard input, output and error are all terminals.
+
+    Only then may a command ask a question that earlier releases did not, or shorten output that scripts parse.
+    """
+    return all(one is not None and one.isatty() for one in (sys.stdin, console.file, sys.stderr))
 
 
 def print_error(error: Error) -> None:

@@ -54,6 +54,11 @@ def test_commands_take_the_url_in_each_form(url, gateway, direct, monkeypatch, t
     cli("execute", "copy", insert, "--data", tmp_path)  # it overrides RAYLITE_URL
 
 
+def test_misspelled_name_gets_a_suggestion(gateway):
+    raylite.connect(f"{gateway[0]}/db/invoices", create=True)
+    assert "Did you mean 'invoices'?" in cli("shell", "invocies", "--url", gateway[0], status=3).stderr
+
+
 def test_migrations(gateway, tmp_path):
     first, second = (raylite.connect(f"{gateway[0]}/db/tenant-{one}", create=True) for one in "ab")
     (tmp_path / "1_a.sql").write_text("CREATE TABLE a (x);")

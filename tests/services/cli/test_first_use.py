@@ -1,11 +1,13 @@
 """What the command line does with a new user's guesses, at a terminal and in a script."""
 
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
+from raylite.router.cli.printing import output
 
 
 @pytest.fixture
@@ -37,3 +39,43 @@ def test_command_that_only_reads_does_not_mention_writes(shop):
     assert "applied" not in refusal("tail", "shop")
     assert "applied" not in refusal("shell", "shop", ".mode nonsense")
     assert "Nothing was applied" in refusal("shell", "shop", ".import missing.sql")
+
+
+@pytest.fixture
+def terminal(monkeypatch):
+    monkeypatch.setattr(output, "is_at_terminal", lambda: True)
+
+
+def rows(database, table="t"):
+    return [tuple(row) for row in database.execute(f"SELECT * FROM {table}")]
+
+
+def test_script_creates_a_misspelled_database_with_a_warning(shop):
+    assert (
+        "Created the database 'shpo'. Did you mean 'shop'?"
+        in cli("execute", "shpo", "CREATE TABLE u (a)").stderr
+    )
+    assert raylite.list_databases() == ["shop", "shpo"]
+
+
+def test_terminal_is_asked_only_about_a_misspelled_database(shop, terminal):
+    sql = "CREATE TABLE u (a)"
+    assert "Did you mean 'shop'?" in cli("execute", "shpo", sql, stdin="\n", status=1).stderr
+    assert raylite.list_databases() == ["shop"]
+    cli("execute", "shpo", sql, stdin="y\n")
+    for name, *options in (["shops", "--create"], ["tenant-1"], ["tenant-22"]):
+        assert cli("execute", name, sql, *options).stderr == f"Created the database {name!r}.\n"
+    assert raylite.list_databases() == ["shop", "shops", "shpo", "tenant-1", "tenant-22"]
+
+
+@pytest.mark.parametrize("option", ["--bookmark", "--timestamp"])
+@pytest.mark.parametrize(
+    ("is_terminal", "options", "answer", "restores"),
+    [(False, [], "", True), (True, [], "\n", False), (True, [], "y\n", True), (True, ["--yes"], "", True)],
+)
+def test_restore_asks_only_at_a_terminal(shop, monkeypatch, option, is_terminal, options, answer, restores):
+    monkeypatch.setattr(output, "is_at_terminal", lambda: is_terminal)
+    moment = shop.span().newest if option == "--bookmark" else datetime.now(UTC).isoformat()
+    shop.execute("DELETE FROM t")
+    cli("time-travel", "restore", "shop", option, moment, *options, stdin=answer, status=0 if restores else 1)
+    assert rows(shop) == ([(1,)] if restores else [])
