@@ -16,7 +16,7 @@ from raylite.router.cli.commands.common import (
 )
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.commands.target import (
-    is_sql_in_place_of_name,
+    is_name_omitted,
     open_target,
     resolve_target,
     target_argument,
@@ -118,7 +118,7 @@ def execute(
     prints one document in D1's format, within the size limit of a result. If columns share a name, each object in
     "results" keeps only the last one, so the document adds the keys "columns" and "rows" with the complete result.
     """
-    if text is None and is_sql_in_place_of_name(name, url, data_dir):
+    if text is None and is_name_omitted(name, url, data_dir):
         name, text = None, name
     target = resolve_target(name, url, data_dir)
     if sum(one is not None for one in (text, sql, path)) != 1:

@@ -10,7 +10,7 @@ import click
 from raylite.router.cli.commands.common import data_dir_option
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.commands.target import (
-    is_sql_in_place_of_name,
+    is_name_omitted,
     open_target,
     resolve_target,
     target_argument,
@@ -65,7 +65,7 @@ def shell(
     from raylite.router.cli.printing.progress import console
     from raylite.router.cli.shell.main import run
 
-    if name and is_sql_in_place_of_name(name, url, data_dir):
+    if name and is_name_omitted(name, url, data_dir):
         commands, name = (name, *commands), None
     target = resolve_target(name, url, data_dir)
     with open_target(target, data_dir):

@@ -41,8 +41,8 @@ def _starts_with_url(text: str) -> bool:
     return text.lower().startswith(("http://", "https://"))
 
 
-def is_sql_in_place_of_name(name: str | None, url: str | None, data_dir: Path | None) -> bool:
-    """Return whether the first argument is already SQL or a dot command, because the URL names the database."""
+def is_name_omitted(name: str | None, url: str | None, data_dir: Path | None) -> bool:
+    """Return whether the first argument is already SQL, a dot command or a file, because the URL names the database."""
     if not name or not violated_name_rule(name) or _starts_with_url(name):
         return False
     chosen = _chosen_url(url, data_dir)

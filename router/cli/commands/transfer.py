@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import click
 import msgspec
@@ -18,8 +18,9 @@ from raylite.router.cli.commands.common import (
     json_option,
     timeout_option,
 )
-from raylite.router.cli.commands.help import Command
+from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.commands.target import (
+    is_name_omitted,
     open_target,
     resolve_target,
     target_argument,
@@ -27,31 +28,51 @@ from raylite.router.cli.commands.target import (
 )
 from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE, OUTPUT_FILE_PARAM_TYPE
 from raylite.router.cli.printing import output
-from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format
+from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format, table_name_for_file
 
 _TABLE_FILE_FORMATS: Final = [one.value for one in Format]
 _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
 
 
+def _resolve_target_and_file(
+    name: str | None,
+    file: str | None,
+    option: Path | None,
+    file_type: click.Path,
+    url: str | None,
+    data_dir: Path | None,
+) -> tuple[str, Path]:
+    """Return the database, and the file from either the argument or its option."""
+    if file is None and option is None and is_name_omitted(name, url, data_dir):
+        name, file = None, name
+    target = resolve_target(name, url, data_dir)
+    if file is None:
+        if option is None:
+            raise click.UsageError("Missing argument 'FILE'.")
+        return target, option
+    if option is not None:
+        raise click.UsageError("Give the file only once: as an argument or as an option.")
+    return target, cast("Path", file_type.convert(file, None, click.get_current_context()))
+
+
 @click.command(
     cls=Command,
     examples=[
-        "raylite export shop --output shop.sql",
-        "raylite export shop --output shop.db",
-        "raylite export shop --output orders.sql --table orders --no-schema",
-        "raylite export shop --output orders.csv --table orders",
-        "raylite export shop --output - | gzip > shop.sql.gz",
+        "raylite export shop shop.sql",
+        "raylite export shop shop.db",
+        "raylite export shop orders.sql --table orders --no-schema",
+        "raylite export shop orders.csv --table orders",
+        "raylite export shop - | gzip > shop.sql.gz",
     ],
 )
 @target_argument
-@click.option(
-    "--output",
-    "path",
-    required=True,
-    type=OUTPUT_FILE_PARAM_TYPE,
-    help="The file to write, or - for standard output. The path may be a pipe or a symbolic link. "
+@argument(
+    "file",
+    "The file to write, or - for standard output. The path may be a pipe or a symbolic link. "
     "When writing to a pipe, raylite first saves a temporary copy in $TMPDIR, so that directory needs free space.",
+    required=False,
 )
+@click.option("--output", "path", type=OUTPUT_FILE_PARAM_TYPE, help="Another way to give FILE.")
 @click.option(
     "--format",
     "kind",
@@ -94,7 +115,8 @@ _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
 @json_option
 def export(
     name: str | None,
-    path: Path,
+    file: str | None,
+    path: Path | None,
     kind: str | None,
     tables: tuple[str, ...],
     no_schema: bool,
@@ -119,7 +141,7 @@ def export(
     from raylite.router.cli.printing.progress import transfer_progress_bar
     from raylite.router.features.files.transfer.pipes import file_descriptor_for_path
 
-    target = resolve_target(name, url, data_dir)
+    target, path = _resolve_target_and_file(name, file, path, OUTPUT_FILE_PARAM_TYPE, url, data_dir)
     with open_target(target, data_dir):
         database = connect_to_target(target, create=False, region=region)
         with transfer_progress_bar(f"Exporting {database.name}") as progress:
@@ -151,26 +173,26 @@ def _parse_column_types(
     name="import",
     cls=Command,
     examples=[
-        "raylite import shop --file shop.sql",
-        "raylite import shop-copy --file shop.db",
-        "zcat shop.sql.gz | raylite import shop --file -",
-        "raylite import shop --file orders.csv --table orders",
-        "raylite import shop --file orders.csv --table orders --type zip=TEXT",
+        "raylite import shop shop.sql",
+        "raylite import shop-copy shop.db",
+        "zcat shop.sql.gz | raylite import shop -",
+        "raylite import shop orders.csv",
+        "raylite import shop orders.csv --table sales --type zip=TEXT",
     ],
 )
 @target_argument
-@click.option(
-    "--file",
-    "path",
-    required=True,
-    type=INPUT_FILE_PARAM_TYPE,
-    help="The file to import, or - for standard input. The path may be a pipe or a symbolic link. "
+@argument(
+    "file",
+    "The file to import, or - for standard input. The path may be a pipe or a symbolic link. "
     "When reading from a pipe, raylite first saves the input in $TMPDIR, so that directory needs free space.",
+    required=False,
 )
+@click.option("--file", "path", type=INPUT_FILE_PARAM_TYPE, help="Another way to give FILE.")
 @click.option(
     "--table",
     metavar="TABLE",
-    help="Load a CSV, TSV, JSON, JSON Lines, Parquet or Excel file into this table. A missing table is created.",
+    help="Load a CSV, TSV, JSON, JSON Lines, Parquet or Excel file into this table. A missing table is created.  "
+    "[default: the name of the argument FILE, if it has the extension of such a file]",
 )
 @click.option(
     "--format",
@@ -230,7 +252,8 @@ def _parse_column_types(
 @json_option
 def import_file_command(
     name: str | None,
-    path: Path,
+    file: str | None,
+    path: Path | None,
     table: str | None,
     kind: str | None,
     types: dict[str, str],
@@ -254,19 +277,23 @@ def import_file_command(
     from Cloudflare D1 are accepted, and files may be compressed with gzip. A SQLite file can be imported only into a
     database that has no tables.
 
-    With --table, the command appends the file's rows to that table and matches the columns by name. Standard error
-    shows what raylite assumed about the file. See docs/reference/files.md.
+    The rows of a CSV, JSON, Parquet or Excel file are appended to one table, and the columns are matched by name. That
+    needs raylite's `files` extra. Standard error shows what raylite assumed about the file.
+    See docs/reference/files.md.
     """
     from raylite.router.cli.connecting import connect_to_target
     from raylite.router.cli.printing.progress import transfer_progress_bar
 
+    is_positional = path is None  # released scripts may import SQL with --file, whatever its extension
+    target, path = _resolve_target_and_file(name, file, path, INPUT_FILE_PARAM_TYPE, url, data_dir)
+    if table is None and is_positional:
+        table = table_name_for_file(path)
     table_options = (kind, encoding, delimiter, decimal, skip_lines, quotes, key, sheet)
     if table is None and (types or no_header or any(one is not None for one in table_options)):
         raise click.UsageError(
             "--format, --type, --encoding, --delimiter, --decimal, --no-header, --skip-lines, --quotes, --key and "
             "--sheet require --table."
         )
-    target = resolve_target(name, url, data_dir)
     with open_target(target, data_dir):
         database = connect_to_target(target, create=create_it)
         if table is None:

@@ -59,6 +59,13 @@ def test_misspelled_name_gets_a_suggestion(gateway):
     assert "Did you mean 'invoices'?" in cli("shell", "invocies", "--url", gateway[0], status=3).stderr
 
 
+def test_file_is_the_only_argument_if_the_url_has_the_name(url, direct, tmp_path):
+    direct.execute("INSERT INTO t (v) VALUES ('a')")
+    cli("export", "--url", url, tmp_path / "u.csv", "--table", "t")
+    cli("import", "--url", url, tmp_path / "u.csv")
+    assert direct.prepare("SELECT v FROM u").first("v") == "a"
+
+
 def test_migrations(gateway, tmp_path):
     first, second = (raylite.connect(f"{gateway[0]}/db/tenant-{one}", create=True) for one in "ab")
     (tmp_path / "1_a.sql").write_text("CREATE TABLE a (x);")

@@ -79,3 +79,25 @@ def test_restore_asks_only_at_a_terminal(shop, monkeypatch, option, is_terminal,
     shop.execute("DELETE FROM t")
     cli("time-travel", "restore", "shop", option, moment, *options, stdin=answer, status=0 if restores else 1)
     assert rows(shop) == ([(1,)] if restores else [])
+
+
+@pytest.mark.parametrize(
+    ("file", "options", "table"),
+    [
+        ("a.sql", [], "t"),
+        ("a.db", [], "t"),
+        ("a.csv", ["--table", "t"], "a"),
+        ("b.jsonl.gz", ["--table", "t"], "b"),
+    ],
+)
+def test_file_is_a_positional_argument(shop, file, options, table):
+    cli("export", "shop", file, *options)
+    cli("import", "other", file)
+    assert rows(raylite.connect("other"), table) == [(1,)]
+
+
+def test_file_must_be_given_once_and_exist(shop):
+    assert "Missing argument 'FILE'" in cli("export", "shop", status=2).stderr
+    assert "only once" in cli("export", "shop", "a.sql", "--output", "b.sql", status=2).stderr
+    assert "does not exist" in cli("import", "other", "a.sql", status=2).stderr
+    assert raylite.list_databases() == ["shop"]

@@ -41,6 +41,13 @@ def choose_load_format(path: Path, requested: str | None) -> Format | None:
     return Format(requested)
 
 
+def table_name_for_file(path: Path) -> str | None:
+    """Return the file's name without its extensions, or None if they are not those of a table file."""
+    if _file_suffix_ignoring_gz(path) not in (*_FORMAT_BY_SUFFIX, ".xlsx"):
+        return None
+    return Path(path.stem).stem if path.suffix.lower() == ".gz" else path.stem
+
+
 def choose_export_format(
     path: Path, requested: str | None, *, schema: bool, data: bool, escape_formulas: bool
 ) -> Format | None:
