@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from pathlib import Path
 from typing import cast
 
 import click
-from click.core import ParameterSource
 
 from raylite.policies import limits
 from raylite.policies.config import PLACEMENT_MODE_NAMES, Config
@@ -15,6 +15,7 @@ from raylite.router.cli.commands.common import (
     data_dir_option,
     json_option,
     jurisdictions_option,
+    none_unless_given,
     open_cli_session,
     simulate_wan_option,
     simulated_regions_option,
@@ -52,6 +53,7 @@ from raylite.router.cli.printing.wording import count_with_noun
 @click.option(
     "--hibernate",
     default=limits.HIBERNATE_SECONDS,
+    callback=none_unless_given,
     show_default=True,
     metavar="SECONDS",
     help="Stop a database's processes after this many seconds without a query. "
@@ -97,7 +99,7 @@ def up(
     wan: bool,
     cold: str,
     jurisdictions: tuple[str, ...],
-    hibernate: float,
+    hibernate: float | None,
     retention: float,
     mode: str | None,
     assignments: tuple[str, ...],
@@ -111,8 +113,10 @@ def up(
     The command starts its own Ray head node on this machine and runs raylite on that node. If RAY_ADDRESS is set,
     raylite runs on the Ray cluster at that address instead. Existing databases in the data directory are opened again.
 
-    The output shows the Ray cluster's address. If the command started the Ray head node itself, the output includes
-    Ray's dashboard URL and authentication token.
+    With --json or in a pipe, the output has the Ray cluster's address, and the dashboard URL and authentication token
+    of a head node that the command started. The address is spelled 127.0.0.01 because Ray would replace 127.0.0.1 with
+    the machine's outward address. To submit Ray jobs, set RAY_ADDRESS to the dashboard URL, RAY_AUTH_MODE to `token`
+    and RAY_AUTH_TOKEN to the token.
 
     On an existing Ray cluster, the command checks cold storage from every storage node. If a node cannot use the
     location given with --cold, the exit status is 1 and raylite keeps running.
@@ -124,12 +128,11 @@ def up(
     from raylite.router.cli.lifecycle import cluster
 
     overrides = parse_setting_overrides(assignments, mode, jurisdictions)
-    is_default = click.get_current_context().get_parameter_source("hibernate") is ParameterSource.DEFAULT
     found = cluster.start_raylite_system(
         data_dir,
         regions,
         cold,
-        None if is_default else hibernate,
+        hibernate,
         retention,
         wan=wan,
         overrides=overrides,
@@ -138,14 +141,25 @@ def up(
     if port is not None:
         with open_cli_session(data_dir):
             found["http"] = start_http_gateways(GatewayOptions("127.0.0.1", port, ""))[0]
+    text = _describe_start(found, data_dir)
     if not as_json and not found["started"]:
         found["started"] = "no (raylite is already running and keeps its settings)"
-    output.print_key_value_pairs(found, as_json=as_json)
-    if not as_json and "dashboard" in found:
-        output.print_note(
-            "To submit Ray jobs, set RAY_ADDRESS to the dashboard URL, RAY_AUTH_MODE to `token` and RAY_AUTH_TOKEN to "
-            "the token."
-        )
+    output.print_summary(text, found, as_json=as_json)
+
+
+def _describe_start(found: dict[str, object], data_dir: Path | None) -> str:
+    """Return what `raylite up` prints at a terminal: the next steps, and no secret."""
+    data = "" if data_dir is None else f" --data {shlex.quote(str(data_dir))}"
+    state = "is running" if found["started"] else "is already running and keeps its settings"
+    lines = [f"raylite {state}. Its data is in {found['data']}."]
+    if "http" in found:
+        lines.append(f"HTTP API: {found['http']}")
+    if "dashboard" in found:
+        lines.append(f"Ray's dashboard: {found['dashboard']}")
+    lines += ["", f"Open a database:  raylite shell NAME --create{data}"]
+    if "token" in found:  # this command started Ray
+        lines += [f"Show Ray's token: raylite up --json{data}", f"Stop raylite:     raylite down{data}"]
+    return "\n".join(lines)
 
 
 @click.command(

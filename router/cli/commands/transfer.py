@@ -9,6 +9,7 @@ from typing import Final, cast
 
 import click
 import msgspec
+from rich.filesize import decimal as format_size
 
 from raylite.policies.features.transfer import TransferFormat
 from raylite.router.cli.commands.common import (
@@ -28,6 +29,7 @@ from raylite.router.cli.commands.target import (
 )
 from raylite.router.cli.files import INPUT_FILE_PARAM_TYPE, OUTPUT_FILE_PARAM_TYPE
 from raylite.router.cli.printing import output
+from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format, table_name_for_file
 
 _TABLE_FILE_FORMATS: Final = [one.value for one in Format]
@@ -156,7 +158,8 @@ def export(
             )
     # The summary must not end up in the exported data.
     with redirect_stdout(sys.stderr if file_descriptor_for_path(path) == 1 else sys.stdout):
-        output.print_key_value_pairs(msgspec.structs.asdict(found), as_json=as_json)
+        text = f"Exported {format_size(found.size)} from {database.name} to {found.path}."
+        output.print_summary(text, msgspec.structs.asdict(found), as_json=as_json)
 
 
 def _parse_column_types(
@@ -299,7 +302,14 @@ def import_file_command(
         if table is None:
             with transfer_progress_bar(f"Importing into {database.name}") as progress:
                 imported = database.import_file(path, progress=progress, timeout=timeout)
-            output.print_key_value_pairs(msgspec.structs.asdict(imported), as_json=as_json)
+            amount = (
+                f"{count_with_noun(imported.statements, 'statement')}, "
+                f"{count_with_noun(imported.changes, 'row')} changed"
+                if imported.statements
+                else format_size(imported.size)
+            )
+            text = f"Imported {path} into {database.name} ({amount})."
+            output.print_summary(text, msgspec.structs.asdict(imported), as_json=as_json)
             return
         with transfer_progress_bar(f"Loading {table}") as progress:
             loaded = database.load(
@@ -321,9 +331,9 @@ def import_file_command(
         for note in loaded.notes:
             output.print_note(note)
         facts = msgspec.structs.asdict(loaded)
+        columns = [f"{column} {declared}".rstrip() for column, declared in loaded.columns.items()]
         if not as_json:
             del facts["notes"]
-            facts["columns"] = [
-                f"{column} {declared}".rstrip() for column, declared in loaded.columns.items()
-            ]
-        output.print_key_value_pairs(facts, as_json=as_json)
+            facts["columns"] = columns
+        text = f"Loaded {count_with_noun(loaded.rows, 'row')} into the table {loaded.table} ({', '.join(columns)})."
+        output.print_summary(text, facts, as_json=as_json)

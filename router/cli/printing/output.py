@@ -74,6 +74,14 @@ def print_key_value_pairs(facts: dict[str, object], *, as_json: bool) -> None:
         )
 
 
+def print_summary(text: str, facts: dict[str, object], *, as_json: bool) -> None:
+    """Print a command's result: a short text at a terminal, and all named values for a script."""
+    if as_json or not is_at_terminal():
+        print_key_value_pairs(facts, as_json=as_json)
+    else:
+        console.print(text, soft_wrap=True)
+
+
 def label_for_json_key(key: str) -> str:
     """Return a field's label in text output, given its key in `--json` output."""
     return _LABELS_BY_JSON_KEY.get(key, key.replace("_", " "))

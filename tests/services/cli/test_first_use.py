@@ -1,5 +1,6 @@
 """What the command line does with a new user's guesses, at a terminal and in a script."""
 
+import json
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
+from raylite.router.cli.lifecycle import cluster
 from raylite.router.cli.printing import output
 
 
@@ -101,3 +103,26 @@ def test_file_must_be_given_once_and_exist(shop):
     assert "only once" in cli("export", "shop", "a.sql", "--output", "b.sql", status=2).stderr
     assert "does not exist" in cli("import", "other", "a.sql", status=2).stderr
     assert raylite.list_databases() == ["shop"]
+
+
+def test_import_and_export_print_one_sentence_at_a_terminal(shop, terminal):
+    Path("a.sql").write_text("INSERT INTO t VALUES (2), (3);")
+    assert (
+        cli("import", "shop", "a.sql").stdout == "Imported a.sql into shop (1 statement, 2 rows changed).\n"
+    )
+    printed = cli("export", "shop", "u.csv", "--table", "t").stdout
+    assert printed == f"Exported {Path('u.csv').stat().st_size} bytes from shop to u.csv.\n"
+    assert cli("import", "shop", "u.csv").stdout == "Loaded 3 rows into the table u (a INTEGER).\n"
+    assert json.loads(cli("import", "shop", "a.sql", "--json").stdout)["changes"] == 2
+
+
+def test_up_prints_the_token_for_a_script_and_next_steps_at_a_terminal(monkeypatch):
+    facts = {"address": "127.0.0.01:20000", "data": "/my data", "started": True, "token": "secret"}
+    monkeypatch.setattr(cluster, "start_raylite_system", lambda *_, **__: dict(facts))
+    assert cli("up").stdout == "address: 127.0.0.01:20000\ndata: /my data\nstarted: yes\ntoken: secret\n"
+    monkeypatch.setattr(output, "is_at_terminal", lambda: True)
+    assert json.loads(cli("up", "--json").stdout) == facts
+    printed = cli("up", "--data", "/my data").stdout
+    assert "raylite shell NAME --create --data '/my data'" in printed
+    assert "secret" not in printed
+    assert "127.0.0.01" not in printed
