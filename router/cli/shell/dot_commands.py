@@ -103,6 +103,20 @@ class DotCommand:
 
 DOT_COMMANDS_BY_NAME: Final[dict[str, DotCommand]] = {}
 _COMMAND_ALIASES: Final = {".exit": ".quit", ".indices": ".indexes", ".save": ".backup", ".h": ".help"}
+_COMMANDS_BY_PSQL_NAME: Final = {
+    r"\c": ".open",
+    r"\copy": ".import",
+    r"\d": ".schema",
+    r"\di": ".indexes",
+    r"\dt": ".tables",
+    r"\dv": ".tables",
+    r"\i": ".read",
+    r"\l": ".databases",
+    r"\o": ".output",
+    r"\q": ".quit",
+    r"\timing": ".timer on",
+    r"\x": ".mode line",
+}
 
 
 def find_command(name: str) -> DotCommand:
@@ -136,6 +150,10 @@ def run(shell: ShellState, line: str) -> None:
 
 
 def _parse_command(shell: ShellState, line: str) -> tuple[DotCommand, list[str]]:
+    if line.startswith("\\"):
+        name = line.split(maxsplit=1)[0].rstrip(";+")
+        instead = _COMMANDS_BY_PSQL_NAME.get(name, ".help")
+        raise ParameterError(f"unknown command {name}", f"Commands start with a dot here. Enter {instead}")
     try:
         name, *arguments = shlex.split(line.removesuffix(";"))
     except ValueError:

@@ -41,7 +41,8 @@ class StatementOrDotCommand(NamedTuple):
 def split_script(lines: Iterable[str]) -> Iterator[StatementOrDotCommand]:
     """Yield the SQL statements and dot commands in `lines`, which must include their line endings.
 
-    A dot command is recognized only on a line between statements.
+    A dot command is recognized only on a line between statements. A backslash command, as in psql, counts as one, so
+    that it gets an error at once.
 
     Raises:
         LimitExceeded: A statement is too long.
@@ -51,7 +52,7 @@ def split_script(lines: Iterable[str]) -> Iterator[StatementOrDotCommand]:
     for number, line in enumerate(lines, 1):
         if not pending:
             first = number
-            if line.lstrip().startswith("."):
+            if line.lstrip().startswith((".", "\\")):
                 yield StatementOrDotCommand(line.strip(), number, is_dot_command=True)
                 continue
         pending += line

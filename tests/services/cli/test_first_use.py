@@ -10,6 +10,7 @@ from tests.services.local_cli import cli, refusal
 import raylite
 from raylite.router.cli.lifecycle import cluster
 from raylite.router.cli.printing import output
+from raylite.router.cli.shell.script import is_input_ready_to_run
 
 
 @pytest.fixture
@@ -126,3 +127,10 @@ def test_up_prints_the_token_for_a_script_and_next_steps_at_a_terminal(monkeypat
     assert "raylite shell NAME --create --data '/my data'" in printed
     assert "secret" not in printed
     assert "127.0.0.01" not in printed
+
+
+@pytest.mark.parametrize(("line", "instead"), [(r"\dt", ".tables"), (r"\d+ t", ".schema"), ("\\", ".help")])
+def test_psql_command_points_to_the_dot_command(shop, line, instead):
+    assert is_input_ready_to_run(line)
+    assert refusal("shell", "shop", line).endswith(f"Enter {instead}")
+    assert cli("shell", "shop", f"SELECT '\n{line}' AS a", "--mode", "list").stdout == f"a\n\n{line}\n"
