@@ -15,7 +15,7 @@ from raylite.policies.features.feed import casefold_table_name
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.escaping import escape_control_characters
 from raylite.router.cli.printing.progress import console
-from raylite.router.cli.printing.rendering import format_sqlite_value_for_terminal, sqlite_value_to_json
+from raylite.router.cli.printing.rendering import format_value_or_vector, sqlite_value_to_json
 from raylite.router.client.moments import format_time_us
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Row
@@ -98,10 +98,10 @@ def _format_change_as_text(change: Change) -> str:
             "tuple[Row, Row]", (change.old or {}, change.new or {})
         )  # only a schema change has lists
         details = ", ".join(
-            f"{escape_control_characters(name)}={format_sqlite_value_for_terminal(old[name])} "
-            f"-> {format_sqlite_value_for_terminal(value)}"
+            f"{escape_control_characters(name)}={format_value_or_vector(old[name])} "
+            f"-> {format_value_or_vector(value)}"
             if old.get(name, value) != value
-            else f"{escape_control_characters(name)}={format_sqlite_value_for_terminal(value)}"
+            else f"{escape_control_characters(name)}={format_value_or_vector(value)}"
             for name, value in (new or old).items()
         )
     return f"{format_time_us(change.time_us)}  {change.op:6}  {escape_control_characters(change.table)}  {details}"

@@ -1,6 +1,7 @@
 """Print query results as a table or in a plain format. `raylite execute` and the shell share this renderer.
 
-No mode shortens a value or drops a column. Rows are printed as they arrive, so a large result needs little memory.
+No mode drops a column, and only vectors in a terminal are shortened. Rows are printed as they arrive, so a large
+result needs little memory.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import json
 import math
 import re
 import shutil
+import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -35,6 +37,11 @@ _MIN_WRAPPED_COLUMN_WIDTH: Final = 12
 """The minimum width of a wrapped column. If the terminal is too narrow for it, each field gets its own line."""
 _COLUMN_SEPARATOR: Final = " | "
 _NULL_TEXT: Final = "NULL"
+_VECTOR_BYTES: Final = range(36, (1 << 18) + 1, 4)
+"""The sizes of the blobs that can be shown as vectors. A shorter blob, such as a UUID or a hash, may look like one."""
+_MIN_VECTOR_MAGNITUDE: Final = 1e-9
+_MAX_VECTOR_MAGNITUDE: Final = 1e6
+_VECTOR_VALUES_SHOWN: Final = 3
 
 
 @dataclass(frozen=True)
@@ -47,9 +54,10 @@ class _RenderOptions:
     list_mode_separator: str
 
     def format_cells(self, row: Row) -> list[str]:
+        show = format_sqlite_value_for_terminal if self.terminal_width is None else format_value_or_vector
         if self.null_text is None:
-            return [format_sqlite_value_for_terminal(value) for value in row]
-        return [self.null_text if value is None else format_sqlite_value_for_terminal(value) for value in row]
+            return [show(value) for value in row]
+        return [self.null_text if value is None else show(value) for value in row]
 
     def format_delimited_field(self, value: Value) -> str:
         if isinstance(value, str):
@@ -113,6 +121,21 @@ def format_sqlite_value_for_terminal(value: Value) -> str:
     if value is None:
         return _NULL_TEXT
     return f"X'{value.hex().upper()}'" if isinstance(value, bytes) else str(value)
+
+
+def format_value_or_vector(value: Value) -> str:
+    """Format a value for display. A blob that looks like a float32 vector shows its length and first numbers.
+
+    A result has no column types, so the bytes decide. Other data, read as float32, has huge or mostly tiny numbers.
+    """
+    if isinstance(value, bytes) and len(value) in _VECTOR_BYTES and not value.isascii():
+        numbers = struct.unpack(f"<{len(value) // 4}f", value)
+        magnitudes = [abs(one) for one in numbers if one]
+        tiny = sum(one < _MIN_VECTOR_MAGNITUDE for one in magnitudes)
+        if 20 * tiny < len(magnitudes) and all(one < _MAX_VECTOR_MAGNITUDE for one in magnitudes):
+            first = ", ".join(f"{one:.4g}" for one in numbers[:_VECTOR_VALUES_SHOWN])
+            return f"vector({len(numbers)}) [{first}, ...]"
+    return format_sqlite_value_for_terminal(value)
 
 
 def _render_table(layout: _RenderOptions, rows: Iterator[Row]) -> Iterator[str]:
@@ -312,7 +335,8 @@ _RENDERERS_BY_OUTPUT_MODE: Final[dict[str, Callable[[_RenderOptions, Iterator[Ro
     "jsonl": _render_json_lines,
 }
 OUTPUT_MODES: Final = {
-    "table": "Aligned columns. Long values are folded in a terminal, and stay on one line in a pipe.",
+    "table": "Aligned columns. Long values are folded in a terminal, and stay on one line in a pipe. "
+    "A terminal shows only the start of a vector: select hex(COLUMN) to see its bytes.",
     "line": "One line for each value, and an empty line between rows.",
     "list": "Values between | characters, without quotes. NULL is an empty field.",
     "markdown": "A Markdown table.",
