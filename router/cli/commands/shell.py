@@ -55,6 +55,7 @@ def shell(
 
     The shell resembles sqlite3. End each statement with a semicolon, and enter .help for the dot commands,
     such as .tables, .schema and .import. Tab completes names, and Ctrl-C cancels the running statement.
+    Output that does not fit the screen opens in $PAGER or less.
 
     Statements run on the primary. Outside BEGIN and COMMIT, each statement is committed separately.
 

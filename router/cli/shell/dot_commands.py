@@ -10,6 +10,7 @@ import shlex
 import tempfile
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from difflib import get_close_matches
 from itertools import zip_longest
@@ -29,6 +30,7 @@ from raylite.router.cli.printing.rendering import OUTPUT_MODES
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.shell import printer
 from raylite.router.cli.shell.connection import InterruptOutcome, ShellConnection, TransactionState
+from raylite.router.cli.shell.pager import default_pager_command
 from raylite.router.cli.shell.script import read_lines
 from raylite.router.client import api
 from raylite.router.client.sync import Database
@@ -63,6 +65,10 @@ class ShellState(Protocol):
     stops_on_error: bool
     shows_row_counts: bool
     shows_run_time: bool
+
+    def paging(self) -> AbstractContextManager[None]:
+        """Return a context in which long output goes to the pager."""
+        ...
 
     def run_script(self, lines: Iterable[str], source: str) -> None:
         """Run the statements and commands of a file."""
@@ -102,7 +108,14 @@ class DotCommand:
 
 
 DOT_COMMANDS_BY_NAME: Final[dict[str, DotCommand]] = {}
-_COMMAND_ALIASES: Final = {".exit": ".quit", ".indices": ".indexes", ".save": ".backup", ".h": ".help"}
+_COMMAND_ALIASES: Final = {
+    ".exit": ".quit",
+    ".indices": ".indexes",
+    ".save": ".backup",
+    ".h": ".help",
+    ".p": ".print",
+}
+_PAGED_COMMANDS: Final = frozenset({".databases", ".dump", ".help", ".indexes", ".schema", ".tables"})
 _COMMANDS_BY_PSQL_NAME: Final = {
     r"\c": ".open",
     r"\copy": ".import",
@@ -142,7 +155,8 @@ def run(shell: ShellState, line: str) -> None:
     command = None
     try:
         command, arguments = _parse_command(shell, line)
-        command.function(shell, *arguments)
+        with shell.paging() if command.name in _PAGED_COMMANDS else nullcontext():
+            command.function(shell, *arguments)
     except Error as error:
         if command is None or command.function is not _import_file:
             omit_write_outcome(error)
@@ -405,6 +419,15 @@ def _set_row_count_display(shell: ShellState, switch: str) -> None:
 def _set_run_time_display(shell: ShellState, switch: str) -> None:
     """Show how long each statement took."""
     shell.shows_run_time = _parse_on_off(switch, ".timer")
+
+
+@_register_command(".pager on|off", _ON_OFF_COMPLETIONS)
+def _set_paging(shell: ShellState, switch: str) -> None:
+    """Show long output in a pager (default: on).
+
+    The pager is the program in $PAGER, or less. Scripts and open transactions never use it.
+    """
+    shell.output.pager_command = default_pager_command() if _parse_on_off(switch, ".pager") else ""
 
 
 @_register_command(".timeout MILLISECONDS")

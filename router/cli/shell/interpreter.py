@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from itertools import chain
 from typing import Final
 
@@ -50,6 +51,18 @@ class ShellInterpreter:
         self.exit_status, self.has_quit = 0, False
         self.stops_on_error, self.shows_row_counts, self.shows_run_time = True, is_interactive, False
         self._script_nesting_depth = 0
+
+    def paging(self) -> AbstractContextManager[None]:
+        """Return a context in which long output goes to the pager.
+
+        A script must not stop for the user. Neither must a transaction, which blocks other writers and times out.
+        """
+        may_wait = (
+            self._is_interactive
+            and self._script_nesting_depth == 1
+            and self.connection.transaction_state is TransactionState.NONE
+        )
+        return self.output.paging() if may_wait else nullcontext()
 
     def run(self, lines: Iterable[str], source: str = "") -> None:
         """Run the user's input, and report errors and Ctrl-C. `source` names the input in messages."""
@@ -132,18 +145,17 @@ class ShellInterpreter:
 
     def _run_statement(self, sql: str) -> None:
         began = time.monotonic()
-        with self.connection.execute(sql) as cursor:
+        facts = []
+        with self.paging(), self.connection.execute(sql) as cursor:
             columns = [column[0] for column in cursor.description or ()]
             batches: Iterator[list[Row]] = iter(lambda: cursor.fetchmany(_ROWS_PER_FETCH), [])
             returned = self.output.rows(columns, chain.from_iterable(batches))
-            changed = cursor.rowcount
-        facts = []
-        if self.shows_row_counts and changed >= 0:
-            facts.append(f"{count_with_noun(changed, 'row')} changed")
-        elif self.shows_row_counts and columns:
-            facts.append(count_with_noun(returned, "row"))
-        if self.shows_run_time:
-            facts.append(f"{1000 * (time.monotonic() - began):,.1f} ms")
+            if self.shows_row_counts and cursor.rowcount >= 0:
+                facts.append(f"{count_with_noun(cursor.rowcount, 'row')} changed")
+            elif self.shows_row_counts and columns:
+                facts.append(count_with_noun(returned, "row"))
+            if self.shows_run_time:
+                facts.append(f"{1000 * (time.monotonic() - began):,.1f} ms")
         if facts:
             printer.print_note(f"({', '.join(facts)})")
 

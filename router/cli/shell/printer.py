@@ -5,15 +5,16 @@ from __future__ import annotations
 import shutil
 import sys
 import textwrap
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, cast
 
 import click
 
 from raylite.router.cli.printing.escaping import escape_keeping_newlines
 from raylite.router.cli.printing.rendering import Row, print_query_result
+from raylite.router.cli.shell.pager import PagedOutput, PagerClosed, default_pager_command
 
 
 class ShellResultPrinter:
@@ -24,6 +25,7 @@ class ShellResultPrinter:
         shows_headers: Whether results start with the column names.
         null_text: The text that replaces NULL, or None for the mode's own form.
         separator: The text between the values in the mode `list`.
+        pager_command: The program that shows long output, or "" for none.
     """
 
     def __init__(self, stdout: IO[str], mode: str) -> None:
@@ -32,11 +34,26 @@ class ShellResultPrinter:
         self._is_one_time_redirect = self._has_printed_since_redirect = False
         self.null_text: str | None = None
         self.separator = "|"
+        self.pager_command = default_pager_command()
 
     @property
     def is_terminal(self) -> bool:
         """Whether the results go to a terminal."""
         return self._output_file.isatty()
+
+    @contextmanager
+    def paging(self) -> Generator[None]:
+        """Send a `with` block's output to the pager if it overflows the terminal. Quitting the pager ends the block."""
+        if not (self.pager_command and self.is_terminal):
+            yield
+            return
+        terminal = self._output_file
+        with suppress(PagerClosed), PagedOutput(terminal, self.pager_command, print_warning) as paged:
+            self._output_file = cast("IO[str]", paged)
+            try:
+                yield
+            finally:
+                self._output_file = terminal
 
     def rows(self, columns: Sequence[str], rows: Iterable[Row]) -> int:
         """Print rows as they arrive, and return their number."""
