@@ -27,7 +27,7 @@ from raylite.router.cli.commands.lifecycle import demo, down, up
 from raylite.router.cli.commands.location import durability, move
 from raylite.router.cli.commands.mcp import mcp
 from raylite.router.cli.commands.migrations import migrations
-from raylite.router.cli.commands.monitoring import cancel, insights, queries, status, top, ui
+from raylite.router.cli.commands.monitoring import cancel, insights, logs, queries, status, top, ui
 from raylite.router.cli.commands.repair import drain, rebalance, recover, replace_follower, resolve
 from raylite.router.cli.commands.shell import shell
 from raylite.router.cli.commands.simulate import simulate
@@ -55,7 +55,7 @@ COMMANDS_BY_HELP_HEADING: Final = {
     ),
     "Import and export": (import_file_command, export),
     "Time travel and backups": (time_travel, fork, backup, restore, verify, cold),
-    "Monitoring": (status, top, ui, queries, cancel, insights),
+    "Monitoring": (status, top, ui, logs, queries, cancel, insights),
     "Repair": (recover, resolve, replace_follower, rebalance, drain),
     "HTTP API and agents": (serve, token, mcp),
     "Development": (simulate,),

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Mapping, Sequence
-from typing import IO, Final, cast
+from typing import Final, cast
 
 import msgspec
 
-from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid
 from raylite.policies.features.feed import casefold_table_name
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.escaping import escape_control_characters
-from raylite.router.cli.printing.progress import console
+from raylite.router.cli.printing.progress import console, is_pipe_reader_gone
 from raylite.router.cli.printing.rendering import format_value_or_vector, sqlite_value_to_json
 from raylite.router.client.moments import format_time_us
 from raylite.router.client.sync import Database
@@ -47,7 +45,7 @@ def print_change_feed(
         after or None, follow=follow, idle_timeout=_CLOSED_PIPE_CHECK_INTERVAL_SECONDS if follow else None
     )
     try:
-        while not _is_pipe_reader_gone(file) and ((change := next(feed, None)) is not None or follow):
+        while not is_pipe_reader_gone(file) and ((change := next(feed, None)) is not None or follow):
             for passed in chosen.filter_changes([] if change is None else [change]):
                 print(line(passed), file=file, flush=True)
             printed = chosen.cursor or printed
@@ -59,12 +57,6 @@ def print_change_feed(
             output.print_note(f"To continue, run the command with --after {printed}")
         if isinstance(error, Error):
             raise
-
-
-def _is_pipe_reader_gone(file: IO[str]) -> bool:
-    with contextlib.suppress(OSError):  # the file has no descriptor
-        return machine.current_machine.is_pipe_or_socket_peer_closed(file.fileno())
-    return False
 
 
 def _format_change_as_json(change: Change) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -126,6 +127,46 @@ def ui(host: str, port: int, data_dir: Path | None) -> None:
             port,
             lambda address: click.echo(f"Open {address} (Ctrl-C stops the server)", err=True),
         )
+
+
+@click.command(
+    cls=Command,
+    examples=["raylite logs", "raylite logs shop --follow", "raylite logs --warnings --json | jq .text"],
+)
+@database_pattern_argument
+@click.option(
+    "-n",
+    "--lines",
+    type=click.IntRange(0),
+    default=50,
+    show_default=True,
+    metavar="N",
+    help="The number of past events to show.",
+)
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option("--warnings", "only_warnings", is_flag=True, help="Show only warnings and errors.")
+@data_dir_option
+@click.option(
+    "--json", "as_json", is_flag=True, help="Print each event as a line of JSON, with all its fields."
+)
+def logs(
+    pattern: str, lines: int, follow: bool, only_warnings: bool, data_dir: Path | None, as_json: bool
+) -> None:
+    """Show this node's log of events and problems.
+
+    The log records changes of state, problems, restarts, and administrative requests to the HTTP API. The command reads
+    logs/raylite.jsonl in the data directory, so it also works when raylite is stopped or does not respond.
+
+    Each node of a cluster has its own log. Run the command on the node whose actors you want to see.
+    """
+    from raylite.actors.platform.log import LOG_FILE_NAME
+    from raylite.actors.platform.paths import data_directory
+    from raylite.router.cli.logs import print_log
+
+    path = data_directory(data_dir) / "logs" / LOG_FILE_NAME
+    print_log(
+        path, pattern, min(lines, sys.maxsize), only_warnings=only_warnings, follow=follow, as_json=as_json
+    )
 
 
 @click.command(cls=Command, examples=["raylite queries"])

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, redirect_stdout
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import contextmanager, redirect_stdout, suppress
+from typing import IO, TYPE_CHECKING, Any, Final
 
 from rich.console import Console, ConsoleDimensions
 from rich.progress import (
@@ -20,6 +20,7 @@ from rich.progress import (
     TimeElapsedColumn,
 )
 
+from raylite.actors.platform import machine
 from raylite.router.cli.printing.escaping import escape_control_characters, escape_keeping_newlines
 
 if TYPE_CHECKING:
@@ -100,3 +101,10 @@ def reserve_stdout_for_results() -> Generator[None]:
             yield
     finally:
         console.file = None  # type: ignore[assignment] # rich's way to say: standard output, whatever that is then
+
+
+def is_pipe_reader_gone(file: IO[str]) -> bool:
+    """Return whether the file is a pipe whose reader has exited."""
+    with suppress(OSError):  # the file has no descriptor
+        return machine.current_machine.is_pipe_or_socket_peer_closed(file.fileno())
+    return False
