@@ -1,4 +1,4 @@
-"""The measured tables of the README and the performance page, from benchmarks/results.json.
+"""The measured tables of the README and the manual, from benchmarks/results.json.
 
 A page asks for a table with `<!-- figures: NAME -->`, and the text up to `<!-- end -->` is replaced.
 """
@@ -22,6 +22,7 @@ _LATENCIES = {
     "transaction_ms": "Transfer",
     "lag_ms": "Replica lag",
 }
+_QUERY_LATENCIES = {key: label for key, label in _LATENCIES.items() if key != "transaction_ms"}
 _CPU_TIMES = {key.replace("_ms", "_cpu_ms"): label for key, label in _LATENCIES.items() if key != "lag_ms"}
 _RATES = {"writes": "Writes/s", "reads": "Reads/s", "transactions": "Transfers/s"}
 
@@ -59,21 +60,67 @@ def _cell(key: str, value: float | None) -> str:
 
 
 def _headline(results: Results) -> str:
-    run = results["bench"]
-    by_name = {one["system"]: one for one in run["systems"]}
-    rows = [
-        ("Write", "write_ms", "raylite"),
-        ("Read, in-process replica", "read_ms", "raylite"),
-        ("Read, remote replica", "read_ms", "raylite, remote reads"),
-        (f"Writes/s, {run['sessions']} clients", "writes", "raylite"),
-        (f"Transfers/s, {run['sessions']} clients", "transactions", "raylite"),
-    ]
+    bench, calls, awake = results["bench"], results["calls"], results["awake"]
+    systems = {one["system"]: one for one in bench["systems"]}
+    transfers = {way["name"]: f"{_number(median(way['per_second']))}/s" for way in calls["ways"]}
+
+    def compared(key: str, ours: str = "raylite", unit: str = "") -> list[str]:
+        return [_cell(key, median(systems[name][key])) + unit for name in (ours, "PostgreSQL")]
+
     return table(
-        ("", "raylite", "PostgreSQL"),
-        (
-            [label, *(_cell(key, median(by_name[name][key])) for name in (ours, "PostgreSQL"))]
-            for label, key, ours in rows
-        ),
+        ("Measurement", "raylite", "PostgreSQL"),
+        [
+            ("Insert one row", *compared("write_ms")),
+            ("Read one row by key from a replica's process", *compared("read_ms", "raylite, remote reads")),
+            ("Read that row directly from a replica's file on the same node", compared("read_ms")[0], "n/a"),
+            (f"Inserts of one row, by {bench['sessions']} clients", *compared("writes", unit="/s")),
+            (
+                f"Transactions that read one account and update two, by {calls['callers']} clients",
+                transfers["raylite, `db.transaction()`"],
+                transfers["PostgreSQL, interactive"],
+            ),
+            (
+                "The same transactions on the server, with `db.call` or a stored procedure",
+                transfers["raylite, `db.call`"],
+                transfers["PostgreSQL, stored procedure"],
+            ),
+            ("Start-up time, including Ray", f"{awake['start_seconds']:.1f} s", "not measured"),
+            (
+                "Idle system without databases, including Ray",
+                f"{awake['base_processes']} processes, {awake['base_mb']:,.0f} MB",
+                "not measured",
+            ),
+            (
+                "Each idle database with three replicas",
+                f"{results['tenants']['memory_mb_with_replicas']:.1f} MB in shared processes, "
+                f"{awake['mb_each']:.0f} MB in its own",
+                "not measured",
+            ),
+        ],
+    )
+
+
+def _cost(results: Results) -> str:
+    hosted, dedicated = results["tenants"], results["awake"]
+    return table(
+        ("Measurement", "Hosted", "Dedicated"),
+        [
+            (
+                "Private memory when idle, with three replicas",
+                f"{hosted['memory_mb_with_replicas']:.1f} MB",
+                f"{dedicated['mb_each']:.0f} MB",
+            ),
+            (
+                "Creating a database and writing to it",
+                f"{hosted['create_ms']:.0f} ms",
+                f"{dedicated['first_write_seconds'] * 1000:.0f} ms",
+            ),
+            (
+                "First query of a hibernating database",
+                f"{hosted['wake_ms']:.0f} ms",
+                f"{median(results['hibernation']['wake_seconds']) * 1000:.0f} ms",
+            ),
+        ],
     )
 
 
@@ -139,7 +186,11 @@ def _tenants(results: Results) -> str:
     killed, neighbour, migration = run["killed_host"], run["neighbour"], run["migration"]
     few, many = run["operator_ms_few"], run["operator_ms_all"]
     first_step = run["databases"] + (run["total"] - run["databases"]) // 10
-    p99 = [f"{neighbour[key]['p99_ms']:.0f} ms" for key in ("idle", "long_query", "out_of_memory")]
+    neighbours = {
+        "idle": "is idle",
+        "long_query": "runs a query for 20 s",
+        "out_of_memory": "exhausts its memory",
+    }
     return _measurements(
         (
             f"Creating a database and writing to it, median of {run['databases']:,}",
@@ -152,23 +203,30 @@ def _tenants(results: Results) -> str:
             f"Killing a host with {killed['databases']} databases",
             f"{killed['in_use_seconds']:.1f} s until four in use write again, {killed['all_seconds']:.1f} s for all",
         ),
-        (
-            "p99 of a query beside an idle neighbour, a 20 s query, and a query that exhausts its memory",
-            f"{', '.join(p99)}; {sum(one['failures'] for one in neighbour.values())} queries failed",
+        *(
+            (
+                f"p99 of a query while another database in its host {activity}",
+                f"{neighbour[key]['p99_ms']:.0f} ms, {neighbour[key]['failures']} failures",
+            )
+            for key, activity in neighbours.items()
         ),
         (
             f"Migrating {migration['databases']:,} databases, killed halfway and resumed",
             f"{migration['seconds']:.0f} s",
         ),
-        (
-            f"The requests of `status` and of `list`, with 100 and with {run['total']:,} databases",
-            f"{few['status']:.0f} and {many['status']:.0f} ms; {few['list']:.0f} and {many['list']:.0f} ms",
+        *(
+            (
+                f"The request behind `raylite {command}`",
+                f"{few[command]:.0f} ms with 100 databases, {many[command]:.0f} ms with {run['total']:,}",
+            )
+            for command in ("status", "list")
         ),
+        (f"Memory of the whole system with {first_step:,} databases", f"{run['total_mb'][1]:,} MB"),
+        (f"The same with {run['total']:,} databases, after a skewed load", f"{run['total_mb'][-1]:,} MB"),
         (
-            f"Memory of the whole system with {first_step:,} databases, and with {run['total']:,} after a skewed load",
-            f"{run['total_mb'][1]:,} and {run['total_mb'][-1]:,} MB",
+            f"Errors while creating and querying {run['total']:,} databases",
+            f"{run['errors']}; each request succeeded on a retry",
         ),
-        ("Requests that failed while those databases were created and used", str(run["errors"])),
     )
 
 
@@ -271,7 +329,7 @@ def _calls(results: Results) -> str:
     rates = {way["name"]: median(way["per_second"]) for way in run["ways"]}
     baseline = rates["PostgreSQL, interactive"]
     return table(
-        ("Transfer", "Latency, one caller", f"Transfers/s, {run['callers']} callers", "Relative"),
+        ("Transfer", "Latency, one caller", f"Transfers/s, {run['callers']} callers", "Rate ÷ PostgreSQL's"),
         (
             (
                 way["name"],
@@ -319,10 +377,13 @@ def _vectors(results: Results) -> str:
 
 _TABLES: dict[str, Callable[[Results], str]] = {
     "headline": _headline,
+    "cost": _cost,
     "durability": _durability,
-    "latency": lambda results: _systems(results["bench"], _LATENCIES, "PostgreSQL"),
+    "latency": lambda results: _systems(results["bench"], _QUERY_LATENCIES, "PostgreSQL"),
     "cpu": lambda results: _systems(results["bench"], _CPU_TIMES, "PostgreSQL"),
-    "throughput": lambda results: _systems(results["bench"], _RATES, "PostgreSQL"),
+    "throughput": lambda results: _systems(
+        results["bench"], {key: _RATES[key] for key in ("writes", "reads")}, "PostgreSQL"
+    ),
     "http": lambda results: _systems(
         results["bench-http"],
         {"write_ms": "Write", "read_ms": "Read", "transaction_ms": "Transfer", **_RATES},
