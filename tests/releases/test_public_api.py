@@ -34,7 +34,9 @@ def test_reference_omits_exactly_the_internal_members():
     docstrings = dict(members())
     internal = {name for name, docstring in docstrings.items() if docstring.startswith("Internal")}
     assert {"AsyncStatement.ask", "Session.answer", "Statement.inner"} <= internal
-    assert docstrings.keys() - documented == internal
+    assert not internal & documented
+    documented |= {f"Async{name}" for name in documented}  # an async class shares its blocking twin's entries
+    assert docstrings.keys() - documented <= internal
 
 
 @pytest.mark.parametrize("module", PUBLIC_MODULES)

@@ -10,7 +10,7 @@ from tools.reference.markdown import code, page
 
 INTRODUCTION = """\
 Import these classes from `raylite` or `raylite.errors`. They can be pickled, so they keep their class when a Ray task
-raises them. [Errors and retries](../guides/queries.md) explains how to handle them."""
+raises them. [Errors and retries](../guides/queries.md#errors-and-retries) explains how to handle them."""
 
 
 def render() -> str:

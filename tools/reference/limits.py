@@ -9,7 +9,7 @@ from tools.reference.docstrings import Docstring
 from tools.reference.markdown import page, table
 
 INTRODUCTION = """\
-The limits are constants in `policies/limits.py`. Only those described as defaults can be changed.
+Only the limits described as defaults can be changed.
 Query and transaction timeouts, result sizes, SQLite's memory and the lease are [settings](settings.md).
 Requests to D1's routes must also stay within [D1's own SQL limits](../reference/d1.md)."""
 
@@ -19,27 +19,26 @@ SECTIONS = {
         MANY_ROWS""",
     "Timeouts": "STUCK_SECONDS LONG_QUERY_SECONDS CONFIRM_SECONDS PATTERN_SECONDS",
     "Queues, retries and routing": """WAITING_QUERIES REMEMBERED_KEYS REMEMBERED_KEY_BYTES OUTCOME_BYTES
-        BOOKMARK_WAIT_SECONDS READ_ATTEMPT_SECONDS ROUTING_LAG_MS""",
-    "Cursors and `executemany`": """CURSOR_BATCH_BYTES CURSORS CURSOR_BYTES CURSOR_FREE_BYTES CURSOR_LEASE_SECONDS
+        BOOKMARK_WAIT_SECONDS ROUTING_LAG_MS""",
+    "Cursors and `executemany`": """CURSORS CURSOR_BYTES CURSOR_FREE_BYTES CURSOR_LEASE_SECONDS
         CURSOR_IDLE_SECONDS MANY_CHUNK_BYTES""",
-    "Live queries": "WATCHERS HOST_WATCHERS WATCH_CPU_SHARE WATCH_CONNECTIONS",
+    "Live queries": "WATCHERS HOST_WATCHERS",
     "Change feed": "FEED_KEEP_SECONDS FEED_KEEP_BYTES FEED_TABLES",
     "Functions": "CALL_BYTES CALL_OUTPUT_BYTES CALL_PROCESSES CALL_IDLE_SECONDS",
     "Vector search": "VECTOR_DIMENSIONS VECTOR_EXACT_ROWS VECTOR_CANDIDATES",
     "Import and export": "TRANSFER_BYTES TRANSFERS TRANSFER_IDLE_SECONDS",
     "HTTP API": """D1_SQL_BYTES D1_VALUE_BYTES D1_RESULT_BYTES D1_REQUEST_SECONDS HTTP_BODY_BYTES HTTP_BODY_SECONDS
-        HTTP_SENDING_SECONDS HTTP_REQUESTS HTTP_HELD_BYTES HTTP_STRANGERS HTTP_PAGE HTTP_PAGE_MOST HTTP_UPLOAD_BYTES
-        HTTP_TRANSFERS HTTP_SPOOL_BYTES HTTP_POLL_SECONDS HTTP_FILE_SECONDS HTTP_STREAMS HTTP_HEARTBEAT_SECONDS
-        TOKENS TOKENS_SECONDS""",
+        HTTP_SENDING_SECONDS HTTP_REQUESTS HTTP_HELD_BYTES HTTP_PAGE HTTP_PAGE_MOST HTTP_UPLOAD_BYTES
+        HTTP_TRANSFERS HTTP_SPOOL_BYTES HTTP_POLL_SECONDS HTTP_FILE_SECONDS HTTP_STREAMS
+        HTTP_STRANGERS TOKENS TOKENS_SECONDS""",
     "Connections by URL": """HRANA_BODY_BYTES HRANA_RESPONSE_BYTES HRANA_STEPS HRANA_STREAMS HRANA_IDLE_SECONDS
         HRANA_STORED_STATEMENTS HRANA_STORED_CHARACTERS URL_CLIENT_QUERIES""",
     "Cluster": """FOLLOWERS FOLLOWER_NODES RESTART_WAIT_SECONDS FOLLOWER_GONE_SECONDS HIBERNATE_SECONDS
         METRICS_SECONDS HEAD_RECONNECT_SECONDS DRAIN_TRANSACTION_SECONDS DRAIN_WAIT_SECONDS""",
-    "Disks": """FIRST_SEGMENT_BYTES SEGMENT_BYTES
-        WAL_PAUSE_BYTES WAL_SNAPSHOT_BYTES UNUSED_COPY_SECONDS DAMAGED_AGAIN_SECONDS
-        QUARANTINE_BYTES QUARANTINE_FILES LOG_BYTES""",
-    "Cold storage": """COLD_SEGMENT_SECONDS COLD_SEGMENT_BYTES COLD_WAITING_BYTES COLD_RETENTION_SECONDS
-        COLD_CACHE_BYTES DRILL_SECONDS LAST_UPLOAD_SECONDS""",
+    "Disks": """WAL_PAUSE_BYTES WAL_SNAPSHOT_BYTES
+        QUARANTINE_BYTES QUARANTINE_FILES""",
+    "Cold storage": """COLD_WAITING_BYTES COLD_RETENTION_SECONDS
+        COLD_CACHE_BYTES""",
 }
 UNITS = {
     "BYTES": ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "bytes")),
@@ -58,8 +57,8 @@ def render() -> str:
         for name in names.split():
             docstring = module[name].docstring
             meaning = Docstring(name, docstring and docstring.value).text
-            rows.append((f"`{name}`", with_unit(name, getattr(limits, name)), meaning))
-        blocks += [f"## {title}", table(("Name", "Value", "Meaning"), rows)]
+            rows.append((meaning, with_unit(name, getattr(limits, name))))
+        blocks += [f"## {title}", table(("Limit", "Value"), rows)]
     return page("Limits", "policies/limits.py", *blocks)
 
 

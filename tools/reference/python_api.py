@@ -14,7 +14,7 @@ import raylite
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.client.api import Running
 from tools.reference.docstrings import Docstring, Undocumented, bullets
-from tools.reference.markdown import code, page
+from tools.reference.markdown import code, one_line, page
 
 MODULES = (
     "raylite",
@@ -35,7 +35,7 @@ FIRST = (
     "Result",
     "Session",
 )
-"""The names that come first in their module's section. Async classes come last."""
+"""The names that come first in their module's section."""
 INTERNAL = "Internal:"
 """The prefix of a docstring whose method keeps working, but is left out of the reference."""
 LINE_LENGTH = 100
@@ -58,8 +58,10 @@ def render() -> str:
             if inspect.isfunction(value):
                 blocks += _function(f"### {module_name}.{name}", name, value)
             elif inspect.isclass(value) and _is_ours(value):
-                if not issubclass(value, raylite.Error):
-                    blocks += _class(f"### {module_name}.{name}", name, value)
+                is_twin = name.startswith("Async") and name.removeprefix("Async") in module.__all__
+                if not issubclass(value, raylite.Error) and not is_twin:
+                    twin = getattr(module, f"Async{name}", None)
+                    blocks += _class(f"### {module_name}.{name}", name, value, twin)
             elif not inspect.ismodule(value):
                 docstring = source[f"{module_name}.{name}"].docstring
                 constants.append((name, Docstring(name, docstring and docstring.value).text))
@@ -71,16 +73,16 @@ def render() -> str:
     return page("Python API", "the docstrings", *blocks)
 
 
-def _rank(name: str) -> tuple[int, bool, bool, str]:
+def _rank(name: str) -> tuple[int, bool, str]:
     first = FIRST.index(name) if name in FIRST else len(FIRST)
-    return first, name.startswith("Async"), name[0].isupper(), name
+    return first, name[0].isupper(), name
 
 
 def _is_ours(value: object) -> bool:
     return value.__module__.startswith("raylite")
 
 
-def _class(heading: str, name: str, kind: type) -> Iterator[str]:
+def _class(heading: str, name: str, kind: type, async_twin: type | None = None) -> Iterator[str]:
     docstring = Docstring(name, kind.__doc__)
     fields = getattr(kind, "__struct_fields__", ()) or getattr(kind, "_fields", ())
     if kind is raylite.Config:  # its fields have their own page
@@ -89,17 +91,51 @@ def _class(heading: str, name: str, kind: type) -> Iterator[str]:
         raise Undocumented(f"{name} does not describe {', '.join(missing)}")
     yield heading
     yield docstring.markdown()
+    members = _members(kind)
+    if async_twin:
+        yield from _async_summary(async_twin, docstring)
+    yield from _entries(name, members)
+    if async_twin:
+        shared = {key for keys in members.values() for key in keys}
+        own = {value: keys for value, keys in _members(async_twin).items() if keys[0] not in shared}
+        yield from _entries(async_twin.__name__, own)
+
+
+def _async_summary(kind: type, blocking: Docstring) -> Iterator[str]:
+    """Describe only how an async class differs from its blocking twin."""
+    docstring = Docstring(kind.__name__, kind.__doc__)
+    awaited = [
+        f"`{key}`"
+        for value, keys in _members(kind).items()
+        if inspect.iscoroutinefunction(value)
+        for key in keys
+    ]
+    summary = f"**`{kind.__name__}`:** {one_line(docstring.text)}"
+    yield f"{summary} Methods to await: {', '.join(awaited)}." if awaited else summary
+    if attributes := [one for one in docstring.described.items() if one[0] not in blocking.described]:
+        yield bullets(attributes)
+
+
+def _members(kind: type) -> dict[Any, list[str]]:
+    """Return each public method and property with its name and aliases."""
     members = {
         key: value for base in reversed(kind.__mro__) if _is_ours(base) for key, value in vars(base).items()
     }
-    names: dict[Any, list[str]] = {}  # aliases share one entry
+    names: dict[Any, list[str]] = {}
     for key, member in members.items():
         value = getattr(member, "__func__", member)
         is_public = not key.startswith("_") and not (value.__doc__ or "").startswith(INTERNAL)
         if is_public and (isinstance(value, property) or (inspect.isfunction(value) and _is_ours(value))):
             names.setdefault(value, []).append(key)
-    for value, (key, *aliases) in names.items():
-        if isinstance(value, property):
+    return names
+
+
+def _entries(name: str, members: dict[Any, list[str]]) -> Iterator[str]:
+    for value, (key, *aliases) in members.items():
+        if value in _members(raylite.Database) and name != "Database":
+            yield f"#### {name}.{key}"
+            yield f"See [`Database.{key}`](#database{key})."
+        elif isinstance(value, property):
             yield f"#### {name}.{key}"
             yield Docstring(f"{name}.{key}", value.__doc__).markdown()
         else:
