@@ -14,23 +14,14 @@ from itertools import groupby
 from pathlib import Path
 
 import pytest
-from tests.doc_examples import ROOT, examples, run
+from tests.doc_examples import ROOT, examples, reader_environment, run
 
 CLONE = ("actors", "policies", "router", "src", "tests", "pyproject.toml", "README.md", "LICENSE")
 
 
 @pytest.fixture
 def environment(tmp_path):
-    home = tmp_path / "home"
-    home.mkdir()
-    (home / "ray_bootstrap_config.yaml").write_text("{}")
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("RAY", "PYTEST"))}
-    return inherited | {
-        "HOME": str(home),
-        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
-        "RAY_USAGE_STATS_ENABLED": "0",
-        "RAY_USAGE_STATS_REPORT_URL": "disabled",
-    }
+    return reader_environment(tmp_path)
 
 
 def run_page(page, folder, environment):

@@ -1,41 +1,59 @@
-"""The Python examples of the guides run against `raylite.local()` and print what the guides show."""
+"""The Python examples of the guides run against `raylite.local()` and print what the guides show.
+
+tests/cluster/test_guide_examples.py runs the guides that have commands or Ray tasks.
+"""
 
 import sys
 
 import pytest
-from tests.doc_examples import ROOT, examples, run
+from tests.doc_examples import GUIDES, examples, needs_ray, program, run
+
+WITHOUT_RAY = [page.stem for page in GUIDES if not needs_ray(page)]
+CONTINUED_IN_THE_REFERENCE = {"live-queries": "changes", "vector-search": "vector-search"}
+
+VISIT_THE_WEB_APPLICATION = """
+from fastapi.testclient import TestClient
+
+for name in ("tenant-acme", "tenant-globex"):
+    raylite.connect(name, create=True).exec("CREATE TABLE orders (customer TEXT, qty INTEGER)")
+
+async def logged_in(scope, receive, send):
+    await app(scope | {"session": {"tenant": "acme"}}, receive, send)
+
+with TestClient(logged_in) as client:
+    def query(database, sql):
+        return client.post(f"/sql/client/v4/accounts/raylite/d1/database/{database}/query", json={"sql": sql})
+
+    assert client.post("/orders").cookies["acme"] < client.post("/orders").cookies["acme"]
+    assert not query("mine", "DELETE FROM orders").json()["success"]
+    assert query("mine", "SELECT count(*) AS n FROM orders").json()["result"][0]["results"] == [{"n": 2}]
+    assert query("tenant-globex", "SELECT 1").status_code == 401
+"""
+USE_THE_DJANGO_SETTING = """
+from django import conf, db
+
+conf.settings.configure(DATABASES=DATABASES)
+assert db.connection.cursor().execute("SELECT * FROM archive").fetchall() == [("ada", 3)]
+"""
 
 
-def python_examples(guide):
-    found = [one for one in examples(f"docs/guides/{guide}.md") if one.language == "python"]
-    assert found
-    return "".join(one.code for one in found), "".join(one.output for one in found)
+def python_examples(page):
+    return [one for one in examples(f"docs/{page}.md") if one.language == "python"]
 
 
-@pytest.mark.parametrize(
-    "guide",
-    [
-        "change-feed",
-        "functions",
-        "transactions",
-        "large-results",
-        "errors-and-retries",
-        "python-tools",
-        "tenants",
-    ],
-)
-def test_guide_examples_print_what_the_guide_shows(guide):
-    code, output = python_examples(guide)
-    assert run([sys.executable, "-c", f"import raylite\nraylite.local()\n{code}"], timeout=100) == output
+@pytest.mark.parametrize("guide", [*WITHOUT_RAY, "import-export", "tenants"])
+def test_guide_examples_print_what_the_guide_shows(guide, tmp_path):
+    found = python_examples(f"guides/{guide}")
+    if guide in CONTINUED_IN_THE_REFERENCE:
+        found += python_examples(f"reference/{CONTINUED_IN_THE_REFERENCE[guide]}")
+    code, output = program(found)
+    if guide == "python-tools":
+        code += "import raylite\n" + VISIT_THE_WEB_APPLICATION + USE_THE_DJANGO_SETTING
+    start = "__import__('raylite').local()\n"  # the guide must have its own imports
+    assert run([sys.executable, "-c", start + code], cwd=tmp_path, timeout=100) == output
 
 
-def test_example_of_the_testing_guide_passes(tmp_path):
-    (tmp_path / "test_example.py").write_text(python_examples("testing")[0])
+def test_pytest_example_passes(tmp_path):
+    [example] = [one for one in python_examples("guides/connecting") if "def test_" in one.code]
+    (tmp_path / "test_example.py").write_text(example.code)
     assert "1 passed" in run([sys.executable, "-m", "pytest"], cwd=tmp_path, timeout=100)
-
-
-@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/guides/*.md")), ids=lambda page: page.stem)
-def test_guide_fragments_compile(page):
-    for example in examples(page):
-        if example.language in ("py", "python"):
-            compile(example.code, page.name, "exec")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 import pytest
+from tests.doc_examples import GUIDES, examples
 
 from raylite.router.cli.main import main
 
@@ -105,3 +106,27 @@ def test_every_page_is_in_the_site_navigation_and_the_index():
     assert {found["path"] for found in LINK.finditer((ROOT / "docs/index.md").read_text())} == pages - {
         "index.md"
     }
+
+
+@pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
+def test_guide_has_only_examples_that_the_tests_run(page):
+    """The two files named test_guide_examples.py run the `python` and `sh` blocks of every guide."""
+    found = examples(page)
+    assert found
+    assert {one.language for one in found} <= {"python", "sh"}
+    fences = re.findall(r"```|~~~", page.read_text())
+    assert len(fences) == sum(4 if one.output else 2 for one in found), "The tests skip an indented block."
+
+
+@each_page
+def test_python_fragments_compile(page):
+    for example in examples(page):
+        if example.language == "py":
+            compile(example.code, page.name, "exec")
+
+
+def test_every_environment_variable_is_listed():
+    sources = [path for folder in ("actors", "policies", "router") for path in (ROOT / folder).rglob("*.py")]
+    used = {name for path in sources for name in re.findall(r'"(RAYLITE_[A-Z_]+)"', path.read_text())}
+    page = (ROOT / "docs/reference/environment.md").read_text()
+    assert set(re.findall(r"^\| `(RAYLITE_\w+)`", page, re.MULTILINE)) == used
