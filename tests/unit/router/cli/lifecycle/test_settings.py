@@ -76,7 +76,9 @@ def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
 def test_placement_option_is_a_setting(up, monkeypatch):
     given = {}
     monkeypatch.setattr(
-        cluster, "start_raylite_system", lambda *_, **options: given.update(options) or {"started": True}
+        cluster,
+        "start_raylite_system",
+        lambda *_, **options: given.update(options) or {"started": True, "data": ""},
     )
     assert up("--placement", "shared").exit_code == 0
     assert given["overrides"] == {"placement": "shared"}
@@ -116,13 +118,8 @@ def test_running_system_refuses_an_option_that_it_would_ignore(up, monkeypatch, 
     assert f"changing {option} and --wan while" in up(option, different, "--wan").stderr
 
 
-def test_up_names_the_variables_for_ray_jobs(up, monkeypatch):
-    monkeypatch.setattr(
-        cluster,
-        "start_raylite_system",
-        lambda *_, **__: {"started": True, "dashboard": "http://here", "token": "secret"},
-    )
-    assert "RAY_AUTH_TOKEN" in up().stderr
+def test_help_of_up_names_the_variables_for_ray_jobs(up):
+    assert "RAY_AUTH_TOKEN" in up("--help").stdout
 
 
 def test_ports_for_ray_are_free_on_its_address_and_not_ephemeral(monkeypatch):
