@@ -19,6 +19,7 @@ import apsw
 from raylite.actors.platform.machine import token_hex, wall_seconds
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.policies import limits
+from raylite.policies.errors import MissingExtra
 
 _DJANGO_SCALAR_ARGUMENT_COUNTS: Final = {
     "django_date_extract": 2, "django_date_trunc": 4, "django_datetime_cast_date": 3, "django_datetime_cast_time": 3,
@@ -214,6 +215,8 @@ def _call_raising_sqlite_errors(function: Callable[..., Any], *values: Any) -> A
     """
     try:
         result = function(*values)
+    except ModuleNotFoundError as error:
+        raise apsw.SQLError(str(MissingExtra("the database's node", "django", str(error.name)))) from error
     except Exception as error:
         raise apsw.SQLError(f"user-defined function raised exception: {error!r}") from error
     if result is None or isinstance(result, float | str | bytes):
