@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from raylite.policies.database_limits import NO_LIMITS, VersionedLimits
 from raylite.policies.freshness import ActorHealth
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RecoveryPoint
@@ -106,6 +107,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     durability: str = "multi-region"
     allowed_regions: tuple[str, ...] = ()
     moving_to: str = ""
+    limits: VersionedLimits = NO_LIMITS
 
     @property
     def primary_host_actor(self) -> str:

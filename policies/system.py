@@ -8,6 +8,7 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
+from raylite.policies.database_limits import NO_LIMITS, VersionedLimits
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.jurisdictions import Jurisdiction, id_suffix_of, parse_jurisdictions
 from raylite.policies.quorum import Members
@@ -234,6 +235,7 @@ class PrimaryConfig(msgspec.Struct, frozen=True):
     directory: str
     directory_lock_wait_seconds: float = 0.0
     allowed_regions: tuple[str, ...] = ()
+    limits: VersionedLimits = NO_LIMITS
 
 
 class ReplicaConfig(msgspec.Struct, frozen=True):

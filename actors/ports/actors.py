@@ -11,6 +11,7 @@ from typing import Protocol
 
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies.catalogue import DatabaseEntry, Fork, PageOfDatabaseEntries
+from raylite.policies.database_limits import DatabaseLimits, LimitChanges, VersionedLimits
 from raylite.policies.hosting import HostedActorBookmarkChanges
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.quorum import Members
@@ -179,6 +180,9 @@ class RegistryMethods(Protocol):
     ) -> DatabaseEntry:
         """Record a fork that its parent's primary has written to cold storage."""
 
+    async def set_limits(self, name: str, database_id: str, changes: LimitChanges, /) -> DatabaseLimits:
+        """Change a database's limits, and return all of them."""
+
     async def relocate(self, name: str, database_id: str, region: str, durability: str, /) -> None:
         """Start to move a database to a region, or to change its durability."""
 
@@ -262,6 +266,9 @@ class RegistryMethodsForActors(Protocol):
 
         One follower actor holds the logs of many databases.
         """
+
+    async def current_limits(self, database_id: str) -> VersionedLimits:
+        """Return the limits of an awake database."""
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
         """Ask to hibernate an idle database. Return whether its actors were stopped."""

@@ -58,6 +58,7 @@ class QueryDispatcher:
     Attributes:
         rejects_queries_until: The `boottime` until which new queries are rejected, because the primary is
             about to be stopped.
+        read_only_error: The error for writes while the database is read-only, or None.
     """
 
     def __init__(
@@ -104,6 +105,7 @@ class QueryDispatcher:
         self._admission_control = workers.resources.admission_control
         self._admitted_query_count = self._active_drain_call_count = 0
         self.rejects_queries_until = 0.0
+        self.read_only_error: Error | None = None
         self._write_job_factories, self._on_write_job_ended = job_factories, after_write
         self.writer = Writer(core.database_name, file, workers, handoff, self, config.transaction_seconds)
         self.read_pool = ReadPool(
@@ -388,9 +390,11 @@ class QueryDispatcher:
         return self._leader_state.commit_index.uncommitted_chunk_count > 0
 
     def write_rejection_error(self) -> Error | None:
-        """Return the error for writes while the followers' disks are full or uploads lag, or None."""
-        return self._commit_wait_gate.write_rejection_error(boottime()) or (
-            self._archive_manager.write_rejection_error if self._archive_manager else None
+        """Return the error for writes while the database is read-only, followers' disks are full or uploads lag."""
+        return (
+            self.read_only_error
+            or self._commit_wait_gate.write_rejection_error(boottime())
+            or (self._archive_manager.write_rejection_error if self._archive_manager else None)
         )
 
     def wal_limit_error(self) -> Error | None:

@@ -5,6 +5,7 @@ See docs/internals/architecture.md.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
@@ -64,6 +65,7 @@ from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import Fork
 from raylite.policies.cursor import CursorRequest
+from raylite.policies.database_limits import VersionedLimits, check_not_protected, read_only_error
 from raylite.policies.errors import (
     Error,
     NoQuorum,
@@ -77,7 +79,13 @@ from raylite.policies.placement.location import check_regions_allowed
 from raylite.policies.query import Answer, Failure, LongPollOptions, Query, SpeculativeQuery
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
-from raylite.policies.system import PrimaryConfig, Settings, primary_actor_name, primary_or_replica_directory
+from raylite.policies.system import (
+    REGISTRY_DATABASE_NAME,
+    PrimaryConfig,
+    Settings,
+    primary_actor_name,
+    primary_or_replica_directory,
+)
 
 
 class Primary(ActorService):
@@ -143,6 +151,7 @@ class Primary(ActorService):
             size_bytes=self._database_bytes,
             spawn=self.spawn,
         )
+        self._limits, self._limits_fetched = config.limits, asyncio.Event()
         self.spawn(self._start())
 
     def _actor_name(self) -> str:
@@ -335,6 +344,41 @@ class Primary(ActorService):
         """
         return self.environment.actor_client.registry_proxy_for_actors()
 
+    # Limits
+
+    async def set_limits(self, database_id: str, new: VersionedLimits) -> None:
+        """Enforce these limits from the next query, unless they are older than the current ones."""
+        self.time_travel.require_matching_database_id(database_id)
+        if new.version > self._limits.version:
+            self._limits = new
+            self._enforce_limits()
+
+    def _enforce_limits(self) -> None:
+        if self._database_file is not None and self._query_dispatcher is not None:
+            current = self._limits.values
+            self._database_file.engine.size_limit.max_bytes = current.max_bytes
+            self._query_dispatcher.read_only_error = (
+                read_only_error(self.config.database) if current.read_only else None
+            )
+
+    async def _fetch_limits(self) -> None:
+        """Get the current limits from the registry, because a dedicated actor restarts with its first arguments.
+
+        The database opens after the first attempt, so that a failover does not depend on the registry.
+        """
+        registry = self.environment.actor_client.registry_proxy_for_actors(
+            limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+        )
+        database_id = self.config.database_id
+        while True:
+            try:
+                return await self.set_limits(database_id, await registry.current_limits(database_id))
+            except Error:
+                pass
+            finally:
+                self._limits_fetched.set()
+            await asyncio.sleep(limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+
     # Inspection and repair, for the registry and for operators
 
     async def replace_follower(self, follower: str, other: str = "") -> str:
@@ -427,7 +471,10 @@ class Primary(ActorService):
 
     async def restore(self, database_id: str, bookmark: str) -> Restored:
         """Restore the database to its state at a bookmark, as one new log entry."""
-        return await self.time_travel.require_matching_database_id(database_id).restore(bookmark)
+        self.time_travel.require_matching_database_id(database_id)
+        await self._limits_fetched.wait()
+        check_not_protected(self.config.database, self._limits, "restoring")
+        return await self.time_travel.restore(bookmark)
 
     async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
         """Create a fork in cold storage, and return its id and its origin. See `TimeTravel.fork`.
@@ -451,6 +498,10 @@ class Primary(ActorService):
 
     async def _start(self) -> None:
         config = self.config
+        if self.runs_in_host_actor or config.database == REGISTRY_DATABASE_NAME:
+            self._limits_fetched.set()
+        else:
+            self.spawn(self._fetch_limits())
         self._database_directory = await DatabaseDirectory.lock_or_create_fallback_dir_async(
             self.data_subdirectory(config.directory),
             max(config.directory_lock_wait_seconds, self.settings.config.lease_seconds),
@@ -539,6 +590,7 @@ class Primary(ActorService):
             self._database_worker_threads,
             self._startup_gate.on_open_failed,
         )
+        await self._limits_fetched.wait()
         if self.is_fenced:
             return
         self._database_file_generation = generation
@@ -582,6 +634,7 @@ class Primary(ActorService):
             },
             after_write=indexing.start_if_needed,
         )
+        self._enforce_limits()
         indexing.start_if_needed()
         self._accepts_queries = True
         self._database_opened_at = boottime()

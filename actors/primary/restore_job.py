@@ -6,9 +6,11 @@ from pathlib import Path
 
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.page_set import PageSet
+from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob
 from raylite.policies import limits
+from raylite.policies.database_limits import database_full_error
 from raylite.policies.errors import (
     Error,
     Interrupted,
@@ -33,6 +35,9 @@ class RestoreJob(InternalWriteJob):
             raise refusal.with_traceback(None)
         if not self._snapshot.is_open:
             raise Interrupted("the restore")
+        limit = file.engine.size_limit.max_bytes
+        if limit and self._pages.page_count * PAGE_SIZE > max(limit, file.engine.last_known_database_bytes):
+            raise database_full_error(limit)
         before, result = file.restore_pages(self._source, self._pages, self._snapshot)
         self.bookmark_before_restore = str(before)
         return result

@@ -51,6 +51,7 @@ from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState, Fork, PageOfDatabaseEntries
 from raylite.policies.config import lease_seconds_above_default
+from raylite.policies.database_limits import NO_LIMITS, DatabaseLimits, LimitChanges, VersionedLimits
 from raylite.policies.errors import (
     DatabaseExists,
     DatabaseNotFound,
@@ -445,6 +446,7 @@ class Registry:
         former: str = "",
         placement: str = "auto",
         where: LocationRequest = ANYWHERE,
+        former_limits: VersionedLimits = NO_LIMITS,
     ) -> DatabaseEntry:
         """Create a database, which its first query wakes. A fork is woken at once.
 
@@ -460,6 +462,7 @@ class Registry:
             former: The id of the deleted database that this one restores.
             placement: A `PlacementMode`.
             where: The durability and residency. A fork has those of its parent.
+            former_limits: The limits of the deleted database.
 
         Raises:
             DatabaseExists: The name is taken.
@@ -492,6 +495,7 @@ class Registry:
             database_id or with_id_suffix(token_hex(16), id_suffix), name, None, region, replicas, replication,
             wall_us(), fork, is_hibernating=True, placement_mode=mode.value, state=DatabaseState.CREATING,
             durability=where.durability or self._settings.config.durability, allowed_regions=allowed,
+            limits=former_limits,
         )  # fmt: skip
         async with self._database_entry_store.lock_database_name(name):
             if await self._catalogue.find_by_name(name):  # before followers create logs for it
@@ -611,6 +615,28 @@ class Registry:
         self._placement_balancer.schedule_placement_check(name)
         return entry
 
+    async def set_limits(self, name: str, database_id: str, changes: LimitChanges) -> DatabaseLimits:
+        """Change a database's limits, and return them once its primary, if it has one, enforces them.
+
+        Raises:
+            DatabaseNotFound: No database has this name, or its id is not `database_id`.
+            Unreachable: The limits may be stored. If so, the primary gets them in the background.
+        """
+        await self.ready()
+        async with self._database_entry_store.lock_database_name(name):
+            entry = await self._database_entry_store.get(name, database_id)
+            entry = await self._database_entry_store.commit_entry(
+                msgspec.structs.replace(entry, limits=entry.limits.changed(changes))
+            )
+            await self._actor_reconciler.reconcile(name)
+        return entry.limits.values
+
+    async def current_limits(self, database_id: str) -> VersionedLimits:
+        """Return the limits of an awake database, for its restarted primary. This needs no quorum."""
+        await self._wait_until_catalogue_open()
+        entry = self._awake_databases.find_by_id(database_id)
+        return entry.limits if entry else NO_LIMITS
+
     async def relocate(self, name: str, database_id: str, region: str, durability: str) -> None:
         """Start to move a database to `region`, or to change its durability. "" keeps either. Safe to repeat.
 
@@ -713,7 +739,16 @@ class Registry:
             where = LocationRequest.parse(former.durability, former.allowed_regions or None, None)
             fork = await self._cold_storage_remover.fork_deleted_database(former, new_id)
             return await self.create(
-                name, former.region, "", former.replication, new_id, fork, former_id, former.placement, where
+                name,
+                former.region,
+                "",
+                former.replication,
+                new_id,
+                fork,
+                former_id,
+                former.placement,
+                where,
+                former.limits,
             )
 
     async def recover(self, name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:

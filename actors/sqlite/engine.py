@@ -66,6 +66,7 @@ from raylite.actors.sqlite.point_statements import PointStatementDetector
 from raylite.actors.sqlite.pragmas import is_pragma_value_on
 from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.sqlite.size import DatabaseSizeTracker
+from raylite.actors.sqlite.size_limit import SizeLimit
 from raylite.actors.sqlite.statement_run import StatementRun, flag_statements_that_changed_db
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.sqlite.undecoded_text import (
@@ -124,6 +125,7 @@ class Engine:
         in_transaction: Whether an interactive transaction is open.
         is_on_event_loop: Whether the next query blocks an event loop.
         path: The database file.
+        size_limit: The size beyond which writes fail.
         connection, authorizer, internal_sql_runner, query_tracer: The parts that extensions and jobs work with.
         cursor_without_exec_trace: Runs SQL that passes the authorizer, but not the tracer. It is replaced after an
             error.
@@ -308,6 +310,8 @@ class Engine:
         trace.start_query(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
         self._commit_notifier.defers_commit_callback = query.mode is not Mode.SCRIPT
         try:
+            if self.size_limit.max_bytes or self.size_limit.is_set_in_sqlite:
+                self.size_limit.apply(_statement_texts(query))
             # This test saves three calls in a point read.
             if query.dialect is Dialect.RAYLITE is self._d1_limits.last_query_dialect:
                 self._run_query(query)
@@ -362,6 +366,7 @@ class Engine:
         committed, result_bytes, row_id = False, 0, self.query_tracer.last_row_id
         self._commit_notifier.defers_commit_callback = True
         try:
+            self.size_limit.apply()
             self._begin_transaction()
             for query in queries:
                 self.running_query = query
@@ -517,6 +522,7 @@ class Engine:
         trace, problem = self.query_tracer, None
         trace.start_bulk_job(seconds, poll, keeps_results=keeps_results)
         try:
+            self.size_limit.apply()
             self._call_in_transaction(job)
         except QUERY_ERRORS as caught:
             problem = self.authorizer.last_refusal_error or self._translate_error(caught)
@@ -580,6 +586,7 @@ class Engine:
         if self._commit_notifier.has_undelivered_commit:
             raise self.undelivered_commit_error()
         try:
+            self.size_limit.apply()
             overwrite_database(self.connection, source, on_progress, self._commit_notifier.on_commit_start)
             self._point_statement_detector.is_schema_version_current = False
             for extension in self._extensions:
@@ -591,7 +598,7 @@ class Engine:
             self._commit_notifier.deliver_pending_commit()
             if isinstance(caught, Error):
                 raise
-            raise translate_error(caught, self.path) from caught
+            raise self.size_limit.explain(caught) or translate_error(caught, self.path) from caught
         self._commit_notifier.deliver_pending_commit()
 
     def commit_directly_to_wal(self, append: Callable[[Callable[[], object]], int]) -> None:
@@ -1157,7 +1164,7 @@ class Engine:
     def _translate_error(self, caught: Exception) -> Error:
         if isinstance(caught, apsw.InterruptError):
             return self.query_tracer.deadline.interruption_error or Interrupted("the query")
-        return translate_error(caught, self.path)
+        return self.size_limit.explain(caught) or translate_error(caught, self.path)
 
     def _is_next_statement_compile_error(self, caught: Exception) -> bool:
         """Return whether the error came from compiling the script's next statement, by compiling it again."""
@@ -1221,9 +1228,7 @@ class Engine:
             reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
             raise Corrupt("the database file", self.path, reason)
         self._size = DatabaseSizeTracker(self.path, connection, self.internal_sql_runner, self._is_read_only)
-        self.internal_sql_runner.execute_retrying_if_interrupted(
-            f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_size_bytes}"
-        )
+        self.size_limit = SizeLimit(self.path, self.internal_sql_runner, self._size.page_size_bytes)
         self._commit_notifier.on_wal_frame_count_changed = self._size.update_from_commit
 
     def _create_traced_cursor(self) -> Cursor:
@@ -1234,6 +1239,12 @@ class Engine:
 
 def _exec_trace_aborting_statement(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
     return False
+
+
+def _statement_texts(query: Query) -> Iterator[str]:
+    if query.mode is Mode.SCRIPT:
+        return _split_script(query.statements[0].sql)
+    return (one.sql for one in query.statements)
 
 
 def _split_script(script: str) -> Iterator[str]:

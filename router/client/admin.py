@@ -18,7 +18,16 @@ from raylite.actors.ports.rpc import (
 )
 from raylite.policies import limits
 from raylite.policies.catalogue import ActorPlacement, DatabaseEntry
-from raylite.policies.errors import DatabaseExists, DatabaseNotFound, Error, NoQuorum, NotPrimary, Unreachable
+from raylite.policies.database_limits import DatabaseLimits, LimitChanges
+from raylite.policies.errors import (
+    DatabaseExists,
+    DatabaseNotFound,
+    Error,
+    NoQuorum,
+    NotPrimary,
+    OutcomeUnknown,
+    Unreachable,
+)
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import checked_database_name
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified, with_zero_lag_if_caught_up
@@ -72,6 +81,21 @@ class DatabaseAdmin:
         with outcome_unknown_if_unreachable(self._name):
             registry = await self._get_registry_proxy()
             await registry.set_placement(self._name, mode.value, self._database_id)
+
+    async def set_limits(self, changes: LimitChanges) -> DatabaseLimits:
+        """Have the registry change the limits. Retry while the primary is starting and cannot confirm them."""
+        registry, until = (
+            await self._get_registry_proxy(),
+            boottime() + limits.ACTOR_START_TIMEOUT_SECONDS / 2,
+        )
+        while True:
+            try:
+                with outcome_unknown_if_unreachable(self._name):
+                    return await registry.set_limits(self._name, self._database_id, changes)
+            except OutcomeUnknown:
+                if boottime() >= until:
+                    raise
+            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 
     async def relocate(self, region: str, durability: str) -> None:
         """Have the registry start a move or a change of durability."""

@@ -18,6 +18,7 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, config_with_overrides
+from raylite.policies.database_limits import DatabaseLimits, LimitChanges
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, ParameterError
 from raylite.policies.errors.name_rules import is_database_id, violated_name_rule
 from raylite.policies.hosting import PlacementMode
@@ -127,6 +128,10 @@ class GatewayAdmin:
     async def set_placement(self, mode: PlacementMode) -> None:
         """Choose where the database runs."""
         await self._call("PUT", "placement", object, {"placement": mode.value})
+
+    async def set_limits(self, changes: LimitChanges) -> DatabaseLimits:
+        """Change some of the database's limits."""
+        return await self._call("PATCH", "limits", DatabaseLimits, changes)
 
     async def relocate(self, region: str, durability: str) -> None:
         """Start a move or a change of durability."""

@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from os import PathLike, fspath
 from pathlib import Path
+from types import EllipsisType
 from typing import Protocol, Self, TypeVar
 
 import msgspec
@@ -18,6 +19,7 @@ from raylite.actors.platform.stop import CancellationToken
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.config import check_setting
+from raylite.policies.database_limits import DatabaseLimits, LimitChanges, check_limit_changes
 from raylite.policies.errors import OutcomeUnknown, ParameterError, Unavailable
 from raylite.policies.features.feed import FeedSettingsChange
 from raylite.policies.features.transfer import ImportCommittedReply, TransferFormat
@@ -343,6 +345,19 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
         await self._desk.set_placement(PlacementMode.parse(placement))
 
+    async def set_limits(
+        self,
+        *,
+        max_bytes: int | EllipsisType | None = ...,
+        read_only: bool | EllipsisType = ...,
+        protected: bool | EllipsisType = ...,
+    ) -> DatabaseLimits:
+        """Limit the database's size, make it read-only, or protect it. See `Database.set_limits`."""
+        given = {"max_bytes": max_bytes, "read_only": read_only, "protected": protected}
+        changes = {name: value for name, value in given.items() if not isinstance(value, EllipsisType)}
+        check_limit_changes(changes)
+        return await self._desk.set_limits(changes)
+
     async def move(self, region: str) -> None:
         """Move the primary, and regional followers, to another region. See `Database.move`."""
         await self._desk.relocate(checked_region_name(str(region)), "")
@@ -442,6 +457,7 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
         moving_to: The target region of an unfinished move or change of durability, or `""`.
         move_step: What that move is doing.
         move_problem: Why the last attempt of that move failed, or `""`.
+        limits: The limits that were set with `set_limits`, as a `DatabaseLimits` object.
     """
 
     name: str
@@ -462,6 +478,7 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
     moving_to: str = ""
     move_step: str = ""
     move_problem: str = ""
+    limits: DatabaseLimits = DatabaseLimits()
 
 
 def build_database_info(
@@ -478,6 +495,7 @@ def build_database_info(
         entry.is_hibernating,
         entry.placement_mode, host_actor, entry.on_demand_regions, entry.durability, entry.allowed_regions,
         where.jurisdiction, where.survives, where.warning, entry.moving_to, where.move_step, where.move_problem,
+        entry.limits.values,
     )  # fmt: skip
 
 
@@ -496,6 +514,10 @@ class AdminOperations(Protocol):
 
     async def set_placement(self, mode: PlacementMode) -> None:
         """Set whether the database should run in dedicated actors or in shared host actors."""
+        ...
+
+    async def set_limits(self, changes: LimitChanges) -> DatabaseLimits:
+        """Change some of the database's limits, and return all of them."""
         ...
 
     async def relocate(self, region: str, durability: str) -> None:

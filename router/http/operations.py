@@ -1,15 +1,17 @@
-"""The REST endpoints for operations that D1 does not have: forks, placement, status and verification."""
+"""The REST endpoints for operations that D1 does not have, such as forks, placement and limits."""
 
 from __future__ import annotations
 
 from typing import Any, Literal
 
 from msgspec.structs import replace
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
+from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
+from raylite.policies.database_limits import MIN_MAX_BYTES
 from raylite.policies.names import checked_region_name
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase, admin_operations
@@ -39,6 +41,14 @@ class Location(BaseModel):
     durability: Literal["multi-region", "region"] | None = None
 
 
+class Limits(BaseModel, extra="forbid", strict=True):
+    """The limits of a database. An omitted field stays as it is, and a null `max_bytes` removes the size limit."""
+
+    max_bytes: int | None = Field(None, ge=MIN_MAX_BYTES, le=limits.DATABASE_BYTES)
+    read_only: bool = False
+    protected: bool = False
+
+
 class NewFork(BaseModel):
     """The name of a fork, and the state to copy. The default is the current state."""
 
@@ -48,7 +58,7 @@ class NewFork(BaseModel):
 
 
 class OperationRoutes:
-    """The endpoints behind `fork`, `set_placement`, `info`, `span` and `verify` of a handle that has a URL."""
+    """The endpoints behind the administrative methods of a handle that has a URL."""
 
     def __init__(self, management: DatabaseManager, guard: EndpointGuard) -> None:
         self._management, self._guard = management, guard
@@ -62,6 +72,7 @@ class OperationRoutes:
             ("POST", "verify", self.verify, AccessRule(Scope.ADMIN, "verify")),
             ("PUT", "placement", self.set_placement, AccessRule(Scope.ADMIN, "placement")),
             ("PUT", "location", self.set_location, AccessRule(Scope.ADMIN, "location")),
+            ("PATCH", "limits", self.set_limits, AccessRule(Scope.ADMIN, "limits")),
         ):
             endpoints.add(method, f"{DATABASE_URL_PATH}/{path}", endpoint, rule, Answered[dict[str, Any]])
 
@@ -139,6 +150,19 @@ class OperationRoutes:
         region = "" if body.region is None else checked_region_name(body.region)
         await admin_operations(await self._open(database)).relocate(region, body.durability or "")
         return success_response(body.model_dump())
+
+    async def set_limits(
+        self, request: Request, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: Limits
+    ) -> Response:
+        """Limit the size of a database, make it read-only, or protect it.
+
+        The result has all its limits. A tenant must not lift its own limits, so this requires the `admin` scope for all
+        databases.
+        """
+        await self._guard.authorize_request(request, Scope.ADMIN, "")
+        return success_response(
+            await (await self._open(database)).set_limits(**body.model_dump(exclude_unset=True))
+        )
 
     async def _open(self, database: str) -> AsyncDatabase:
         return await self._management.open(normalize_database_name_or_id(database))

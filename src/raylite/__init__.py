@@ -48,6 +48,7 @@ from raylite.router.execution import exit_order as _exit_order  # noqa: F401 - i
 
 if TYPE_CHECKING:
     from raylite.policies.config import Config
+    from raylite.policies.database_limits import DatabaseLimits
     from raylite.policies.features.vectors import VectorIndex
     from raylite.policies.placement.node_report import HeldNode, NodeReport
     from raylite.policies.status import DrainStatus, Restored, Survival, TimeSpan, Verified
@@ -84,6 +85,7 @@ if TYPE_CHECKING:
 # These names are imported on first use, so that `import raylite` and `raylite --help` do not pay for importing Ray.
 _LAZY: Final = {
     "policies.config": ("Config",),
+    "policies.database_limits": ("DatabaseLimits",),
     "policies.placement.node_report": ("HeldNode", "NodeReport"),
     "policies.status": ("DrainStatus", "Restored", "Survival", "TimeSpan", "Verified"),
     "policies.features.vectors": ("VectorIndex",),
@@ -142,6 +144,7 @@ __all__ = [
     "Database",
     "DatabaseExists",
     "DatabaseInfo",
+    "DatabaseLimits",
     "DatabaseNotFound",
     "DrainIncomplete",
     "DrainStatus",

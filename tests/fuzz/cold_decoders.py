@@ -164,7 +164,7 @@ def _rebuilt_of(data: bytes) -> bytes:
 def _catalogued(members: bytes | None, rebuilt: str | None) -> DatabaseEntry:
     row: tuple[Value, ...] = (
         "id", "shop", members, "enam", "enam,weur", "auto", 7, "active", "auto", "{}",
-        "multi-region", "", "", None, None, None, rebuilt,
+        "multi-region", "", "", "{}", None, None, None, rebuilt,
     )  # fmt: skip
 
     async def ask(_query: Query) -> Answer:

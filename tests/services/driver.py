@@ -62,6 +62,9 @@ class Driver:
     async def set_placement(self, mode: str) -> None:
         raise NotAllowed("a move without a registry", "")
 
+    async def set_limits(self, changes):
+        raise NotAllowed("limits without a registry", "")
+
     async def relocate(self, region, durability):
         raise NotAllowed("a move without a registry", "")
 

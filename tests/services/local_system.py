@@ -23,6 +23,7 @@ from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.handshake import Endpoint, Identity
 from raylite.actors.stream.server import connect
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.database_limits import NO_LIMITS
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.query import (
     RESEND_AS_WRITE_RESPONSE,
@@ -121,6 +122,9 @@ class LocalRegistrar:
 
     async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
         return ()
+
+    async def current_limits(self, database_id):
+        return NO_LIMITS
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
         self._surroundings.resting.append(database_id)

@@ -113,6 +113,7 @@ def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryCo
         directory,
         lock_seconds,
         entry.allowed_regions,
+        entry.limits,
     )
 
 

@@ -10,6 +10,7 @@ from raylite.actors.registry.catalogue import schema
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState, Fork
 from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.database_limits import NO_LIMITS, VersionedLimits
 from raylite.policies.errors import (
     ConstraintError,
     Corrupt,
@@ -34,7 +35,7 @@ from raylite.policies.rebuilt import RecoveryPoint
 
 DATABASE_COLUMNS = "id, name, members, region, replicas, replication, created_us, state, placement, hosts"
 _SELECT_DATABASES_SQL = (
-    f"SELECT {DATABASE_COLUMNS}, durability, allowed_regions, moving_to, parent, bookmark, time_us, rebuilt"
+    f"SELECT {DATABASE_COLUMNS}, durability, allowed_regions, moving_to, limits, parent, bookmark, time_us, rebuilt"
     " FROM databases LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
 )
 _IS_AWAKE_SQL_CONDITION = "state IN ('active', 'recovering')"
@@ -71,6 +72,7 @@ class DeletedDatabase(msgspec.Struct, frozen=True):
     placement: str
     durability: str
     allowed_regions: str
+    limits: VersionedLimits
     tombstone: Tombstone
 
 
@@ -109,12 +111,12 @@ class Catalogue:
             entry.database_id, entry.name, _encode_members(entry.members), entry.region,
             ",".join(entry.replica_regions),
             entry.replication, entry.created_at_unix_us, DatabaseState.CREATING.value, entry.placement_mode,
-            entry.durability, ",".join(entry.allowed_regions),
+            entry.durability, ",".join(entry.allowed_regions), _encode_limits(entry.limits),
         )  # fmt: skip
         new = [
             Statement(
-                f"INSERT INTO databases ({DATABASE_COLUMNS}, durability, allowed_regions)"
-                " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, '{}', ?, ?)",
+                f"INSERT INTO databases ({DATABASE_COLUMNS}, durability, allowed_regions, limits)"
+                " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, '{}', ?, ?, ?)",
                 values,
             )
         ]
@@ -147,7 +149,7 @@ class Catalogue:
         """Store a database's state, replication and placement, and its members if they are given."""
         await self.run_statement(
             "UPDATE databases SET state = ?, replication = ?, replicas = ?, placement = ?, hosts = ?,"
-            " region = ?, durability = ?, moving_to = ?, members = coalesce(?, members) WHERE id = ?",
+            " region = ?, durability = ?, moving_to = ?, limits = ?, members = coalesce(?, members) WHERE id = ?",
             entry.state.value,
             entry.replication,
             ",".join(entry.replica_regions),
@@ -156,6 +158,7 @@ class Catalogue:
             entry.region,
             entry.durability,
             entry.moving_to,
+            _encode_limits(entry.limits),
             _encode_members(members),
             entry.database_id,
         )
@@ -346,9 +349,16 @@ class Catalogue:
         )
         if not rows:
             return None
-        name, region, replication, placement, durability, allowed = map(str, rows[0][:-3])
+        name, region, replication, placement, durability, allowed, stored_limits = map(str, rows[0][:-3])
         return DeletedDatabase(
-            name, region, replication, placement, durability, allowed, _decode_tombstone(rows[0][-3:])
+            name,
+            region,
+            replication,
+            placement,
+            durability,
+            allowed,
+            _decode_limits(stored_limits),
+            _decode_tombstone(rows[0][-3:]),
         )
 
     async def add_abandoned_fork_tombstone(self, database_id: str, deleted_us: int) -> None:
@@ -442,6 +452,19 @@ def _encode_members(members: Members | None) -> bytes | None:
     return None if members is None else msgspec.msgpack.encode(members)
 
 
+def _encode_limits(current: VersionedLimits) -> str:
+    return msgspec.json.encode(current).decode() if current.version else "{}"
+
+
+def _decode_limits(text: Value) -> VersionedLimits:
+    try:
+        return NO_LIMITS if text == "{}" else msgspec.json.decode(str(text), type=VersionedLimits)
+    except (ValueError, RecursionError) as error:
+        raise Corrupt(
+            "the catalogue of databases", "a database's limits", "the limits cannot be decoded"
+        ) from error
+
+
 def _decode_regions(text: Value) -> tuple[str, ...]:
     return tuple(one for one in str(text).split(",") if one)
 
@@ -480,7 +503,9 @@ def _decode_fork_origin(parent: Value, bookmark: Value, time_us: Value) -> Fork 
 
 def _decode_database_entry(row: tuple[Value, ...]) -> DatabaseEntry:
     database_id, name, members, region, replicas, replication, created_us = row[:7]
-    state_name, placement, hosts, durability, allowed_regions, moving_to, *fork, rebuilt = row[7:]
+    state_name, placement, hosts, durability, allowed_regions, moving_to, stored_limits, *fork, rebuilt = row[
+        7:
+    ]
     assert isinstance(created_us, int), "the table is STRICT"
     state = DatabaseState(str(state_name))
     entry = DatabaseEntry(
@@ -499,6 +524,7 @@ def _decode_database_entry(row: tuple[Value, ...]) -> DatabaseEntry:
         durability=str(durability),
         allowed_regions=_decode_regions(allowed_regions),
         moving_to=str(moving_to),
+        limits=_decode_limits(stored_limits),
     )
     return (
         entry

@@ -75,6 +75,11 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
         """CREATE INDEX confined ON databases (durability, region, allowed_regions)
           WHERE durability = 'region' OR allowed_regions != ''""",
     ),
+    # 7: the limits of a database.
+    (
+        "ALTER TABLE databases ADD COLUMN limits TEXT NOT NULL DEFAULT '{}'",
+        "ALTER TABLE former ADD COLUMN limits TEXT NOT NULL DEFAULT '{}'",
+    ),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

@@ -14,6 +14,7 @@ from raylite.actors.registry.lifecycle.hibernation import quiesce_primary
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.database_limits import check_not_protected
 from raylite.policies.errors import DatabaseNotFound, Error
 
 
@@ -39,6 +40,7 @@ class DatabaseDeleter:
         """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
         while True:
             seen = await self._database_entry_store.get(name, database_id)
+            check_not_protected(name, seen.limits, "deleting")
             database_id, instance = seen.database_id, self._actor_reconciler.find_tracked_primary_actor(name)
             until = (
                 await self._quiesce_primary_and_upload_log(seen)
@@ -53,6 +55,7 @@ class DatabaseDeleter:
                 if (seen.is_hibernating and not entry.is_hibernating) or has_moved or boottime() >= until:
                     continue  # a primary may have acknowledged writes that are not in cold storage
                 try:
+                    check_not_protected(name, entry.limits, "deleting")
                     await self._database_entry_store.delete(entry, self._get_unix_time_us())
                 except BaseException:  # the database may still exist, and its primary has stopped serving
                     self._actor_reconciler.restart_database_actors(name)

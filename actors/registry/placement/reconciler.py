@@ -50,6 +50,7 @@ class TrackedDatabaseActor:
     host_actor_name: str
     database_id: str
     is_started: bool = False
+    limits_version: int = 0
 
 
 class DatabaseActorReconciler:
@@ -114,7 +115,11 @@ class DatabaseActorReconciler:
                 TrackedDatabaseActor(actor, host, entry.database_id, bool(host) or actor in running)
                 for actor, host in entry.host_actor_by_primary_or_replica.items()
             ]
-            if not entry.primary_host_actor or _regions_missing_always_on_replica(entry):
+            if (
+                not entry.primary_host_actor
+                or entry.limits.version
+                or _regions_missing_always_on_replica(entry)
+            ):
                 self.schedule_reconcile(name)
         for actor in running:
             self.mark_actors_possibly_running(database_of_actor(actor), (actor,))
@@ -307,6 +312,7 @@ class DatabaseActorReconciler:
             await self._start_actor(entry, primary_actor_name(name))
             self._route_publisher.mark_route_changed(name)
             if replicas:
+                await self._send_limits(entry)
                 await self._reconcile_replicas(entry)
         except BaseException:  # the caller may have been cancelled
             self.schedule_reconcile(name)
@@ -327,6 +333,18 @@ class DatabaseActorReconciler:
             self._route_publisher.mark_route_changed(entry.name)
         return entry
 
+    async def _send_limits(self, entry: DatabaseEntry) -> None:
+        """Send a database's limits to its primary, unless the primary is known to have them."""
+        primary = self.find_tracked_primary_actor(entry.name)
+        if primary is not None and primary.is_started and primary.limits_version != entry.limits.version:
+            await self._cluster.actor_proxy(
+                Primary,
+                primary.actor_name,
+                host=primary.host_actor_name,
+                seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS,
+            ).set_limits(entry.database_id, entry.limits)
+            primary.limits_version = entry.limits.version
+
     async def _reconcile_replicas(self, entry: DatabaseEntry) -> None:
         await self._stop_unwanted_actors(entry.name)
         for actor in entry.host_actor_by_primary_or_replica:
@@ -344,7 +362,11 @@ class DatabaseActorReconciler:
             None,
         )
         if instance is None:
-            instances.append(instance := TrackedDatabaseActor(actor, host_actor_name, entry.database_id))
+            instances.append(
+                instance := TrackedDatabaseActor(
+                    actor, host_actor_name, entry.database_id, limits_version=entry.limits.version
+                )
+            )
         if instance.is_started:
             return
         if host_actor_name:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from types import EllipsisType
 from typing import Self, TypeVar
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
+from raylite.policies.database_limits import DatabaseLimits
 from raylite.policies.errors import TransactionLost
 from raylite.policies.features.feed import FeedSettingsChange
 from raylite.policies.features.vectors import VectorIndex
@@ -685,6 +687,38 @@ class Database(DatabaseOrSession):
             OutcomeUnknown: The registry did not confirm the change. It is safe to repeat the call.
         """
         background.run(self._inner.set_placement(placement), 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
+
+    def set_limits(
+        self,
+        *,
+        max_bytes: int | EllipsisType | None = ...,
+        read_only: bool | EllipsisType = ...,
+        protected: bool | EllipsisType = ...,
+    ) -> DatabaseLimits:
+        """Limit the database's size, make it read-only, or protect it. An omitted argument keeps its value.
+
+        The limits apply to every client. See [Usage and tenant limits](usage.md#limits).
+
+        Args:
+            max_bytes: The size beyond which writes fail, or None for no limit. A full database still reads and deletes.
+            read_only: Whether to reject every write.
+            protected: Whether to reject deleting and restoring the database.
+
+        Returns:
+            All limits of the database after the change.
+
+        Raises:
+            ParameterError: A value is invalid.
+            DatabaseNotFound: The database was deleted.
+            OutcomeUnknown: The change was not confirmed. It is safe to repeat the call.
+
+        Example:
+            ```python
+            db.set_limits(max_bytes=100_000_000)
+            ```
+        """
+        change = self._inner.set_limits(max_bytes=max_bytes, read_only=read_only, protected=protected)
+        return background.run(change, 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
 
     def move(self, region: str) -> None:
         """Move the primary to another region, together with the followers if the durability is `"region"`.

@@ -30,6 +30,7 @@ CALLS = {
     "fork": lambda db, _: db.fork("copy"),
     "verify": lambda db, _: db.verify(),
     "relocate": lambda db, _: db.set_durability("region"),
+    "set_limits": lambda db, _: db.set_limits(read_only=True),
     "span": lambda db, _: db.span(),
 }
 

@@ -126,6 +126,7 @@ def test_undelete_restores_every_setting() -> None:
     no_settings = {"id", "members", "replicas", "created_us", "state", "hosts", "moving_to"}
     settings = {"name": "shop", "region": "weur", "replication": "disabled", "placement": "dedicated"}
     settings |= {"durability": "region", "allowed_regions": ""}  # test_location.py covers allowed regions
+    settings |= {"limits": "{}"}  # test_tenant_limits.py covers limits
 
     async def use(system: System, driver: Driver) -> None:
         call = partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0)

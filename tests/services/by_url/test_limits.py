@@ -1,0 +1,163 @@
+"""A database's limits apply to every kind of write and every client."""
+
+import sqlite3
+from contextlib import closing
+from types import SimpleNamespace
+
+import pyarrow as pa
+import pytest
+from tests.services.gateway import new_token
+
+import raylite
+import raylite.dbapi
+from raylite.actors.sqlite import size_limit
+
+LIMIT = 200_000
+LARGE = "INSERT INTO t (v) VALUES (zeroblob(300000))"
+
+
+def fill(db, sql="INSERT INTO t (v) VALUES (randomblob(3000))"):
+    with pytest.raises(raylite.StatementError, match="size limit of 200,000 bytes"):
+        [db.execute(sql) for _ in range(1000)]
+
+
+def size(db):
+    return db.execute("SELECT count(*) FROM t").meta.size_after
+
+
+def import_sql(db, folder):
+    (folder / "large.sql").write_text(f"{LARGE};")
+    db.import_file(folder / "large.sql")
+
+
+WRITES = {
+    "statement": lambda db, _: db.execute(LARGE),
+    "batch": lambda db, _: db.batch(["DELETE FROM t", LARGE]),
+    "script": lambda db, _: db.exec(f"DELETE FROM t WHERE id < 0; {LARGE}"),
+    "many": lambda db, _: db.prepare("INSERT INTO t (v) VALUES (?)").run_many([[bytes(3000)]] * 100),
+    "session": lambda db, _: db.with_session().execute(LARGE),
+    "transaction": lambda db, _: db.run_transaction(lambda tx: tx.execute(LARGE)),
+    "function": lambda db, _: db.call(lambda tx, sql: tx.execute(sql).rows, LARGE),
+    "import": import_sql,
+    "load": lambda db, _: db.load("t", pa.table({"v": ["x" * 3000] * 100})),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize(
+    ("limit", "message"), [({"max_bytes": LIMIT}, "size limit"), ({"read_only": True}, "is read-only")]
+)
+def test_limit_rejects_the_write_until_it_is_lifted(direct, tmp_path, write, limit, message):
+    direct.set_limits(**limit)
+    with pytest.raises(raylite.StatementError, match=message):
+        WRITES[write](direct, tmp_path)
+    assert direct.execute("SELECT count(*) FROM t").rows == [(0,)]
+    assert direct.set_limits(max_bytes=None, read_only=False) == raylite.DatabaseLimits()
+    WRITES[write](direct, tmp_path)
+    assert size(direct) > LIMIT
+
+
+def test_full_database_reads_deletes_and_reuses_the_space(direct):
+    direct.set_limits(max_bytes=LIMIT)
+    fill(direct)
+    assert LIMIT - 8192 < size(direct) <= LIMIT
+    assert direct.execute("DELETE FROM t WHERE id <= 5").meta.changes == 5
+    assert direct.execute("INSERT INTO t (v) VALUES (zeroblob(9000))").meta.changes == 1
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_deletion_may_grow_a_full_database_within_bounds(direct, in_transaction):
+    direct.enable_changes("t")
+    direct.exec(
+        "CREATE TABLE log (v); "
+        "CREATE TRIGGER logged AFTER DELETE ON t BEGIN INSERT INTO log VALUES (zeroblob(200000)); END"
+    )
+    direct.set_limits(max_bytes=LIMIT)
+    fill(direct)
+    sql = "DELETE FROM t WHERE id = (SELECT min(id) FROM t)"
+    deleted = direct.run_transaction(lambda tx: tx.execute(sql)) if in_transaction else direct.execute(sql)
+    assert deleted.meta.changes
+    fill(direct, sql)
+    assert size(direct) <= 2 * LIMIT + (1 << 20)
+
+
+def test_oversized_database_shrinks_and_cannot_grow_back(direct):
+    direct.execute(LARGE)
+    large = direct.span().newest
+    direct.set_limits(max_bytes=LIMIT)
+    fill(direct)
+    direct.exec("DELETE FROM t; VACUUM")
+    fill(direct)
+    with pytest.raises(raylite.StatementError, match="size limit"):
+        direct.restore(large)
+    assert size(direct) <= LIMIT
+
+
+def test_sqlite_file_over_the_limit_is_not_imported(gateway, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "large.db")) as file:
+        file.executescript(f"CREATE TABLE t (v); {LARGE}")
+    db = raylite.connect("limited-import", create=True)
+    db.set_limits(max_bytes=LIMIT)
+    with pytest.raises(raylite.StatementError, match="size limit"):
+        db.import_file(tmp_path / "large.db")
+    assert db.execute("SELECT name FROM sqlite_schema").rows == []
+
+
+def test_full_disk_is_not_reported_as_the_limit(direct, monkeypatch):
+    direct.set_limits(max_bytes=LIMIT)
+    monkeypatch.setattr(size_limit, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=0)))
+    with pytest.raises(raylite.StorageFull):
+        direct.execute(LARGE, timeout=1)
+
+
+def test_protected_database_writes_but_is_not_deleted_or_restored(direct, url, tokens):
+    direct.set_limits(protected=True)
+    direct.execute(LARGE)
+    bookmark = direct.span().newest
+    for name, token in ((direct.name, None), (url, tokens["admin"])):
+        with pytest.raises(raylite.NotAllowed, match="deleting the protected"):
+            raylite.delete_database(name, token=token)
+        with pytest.raises(raylite.NotAllowed, match="restoring the protected"):
+            raylite.connect(name, token=token).restore(bookmark)
+    assert direct.fork("unprotected-fork").info().limits == raylite.DatabaseLimits()
+    direct.set_limits(protected=False)
+    direct.restore(bookmark)
+    raylite.delete_database(direct.name)
+
+
+def test_only_a_token_for_all_databases_changes_limits(direct, url, tokens):
+    operator = raylite.connect(url, token=tokens["admin"])
+    operator.set_limits(max_bytes=LIMIT)
+    assert operator.set_limits(read_only=True) == raylite.DatabaseLimits(LIMIT, True, False)
+    tenant = raylite.connect(url, token=new_token("limited-tenant", "admin", direct.name))
+    with pytest.raises(raylite.Unauthorized):
+        tenant.set_limits(read_only=False)
+    with pytest.raises(raylite.NotAllowed):
+        tenant.execute("PRAGMA max_page_count=1000000")
+    with pytest.raises(raylite.StatementError, match="is read-only"):
+        tenant.execute(LARGE)
+    assert tenant.info().limits == raylite.DatabaseLimits(LIMIT, True, False)
+    assert operator.set_limits(max_bytes=None) == raylite.DatabaseLimits(None, True, False)
+
+
+def test_dbapi_raises_what_sqlite3_raises(direct):
+    direct.set_limits(max_bytes=LIMIT)
+    with (
+        closing(raylite.dbapi.connect(direct.name)) as connection,
+        pytest.raises(raylite.dbapi.OperationalError) as caught,
+    ):
+        connection.execute(LARGE)
+    assert caught.value.sqlite_errorname == "SQLITE_FULL"
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        *({"max_bytes": one} for one in (0, -1, True, "1MB", 1e6, 1 << 70)),
+        {"read_only": None},
+        {"protected": "no"},
+    ],
+)
+def test_invalid_limit_is_rejected(direct, changes):
+    with pytest.raises(raylite.ParameterError):
+        direct.set_limits(**changes)

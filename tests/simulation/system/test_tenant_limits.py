@@ -1,0 +1,111 @@
+"""A database keeps its limits through every event that gives it a new primary."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from tests.simulation.system.helpers import core_of, give_up, insert, rows, until, used
+from tests.simulation.system.workload import prepared
+
+from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
+from raylite.policies.config import Config
+from raylite.policies.database_limits import DatabaseLimits, VersionedLimits
+from raylite.policies.errors import StatementError, Unreachable
+from raylite.policies.system import REGISTRY_ACTOR_NAME
+
+PRIMARY = "primary:shop"
+placements = pytest.mark.parametrize("placement", ["dedicated", "shared"])
+
+
+async def check_read_only(database):
+    with pytest.raises(StatementError, match="is read-only"):
+        await insert(database, 2)
+
+
+@placements
+@pytest.mark.parametrize("event", ["crash", "hibernation", "move", "placement", "undelete", "recovery"])
+def test_limits_survive(event, placement):
+    async def use(system, driver):
+        call, database = (
+            partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0),
+            await prepared(driver, "shop"),
+        )
+        await insert(database, 1)
+        await database.set_limits(max_bytes=100_000, read_only=True)
+        await check_read_only(database)
+        first = system.service(PRIMARY)
+        match event:
+            case "crash":
+                system.kill(system.find(PRIMARY)[0].name)
+            case "move":
+                await database.move("weur")
+            case "placement":
+                await database.set_placement("shared" if placement == "dedicated" else "dedicated")
+            case "undelete":
+                await call("delete", "shop")
+                await call("undelete", "shop")
+                database = await driver.connect("shop")
+            case "recovery":
+                await database.span()
+                for one in core_of(system).members.current[:3]:
+                    give_up(system, one.follower, database.asker.database_id)
+                await call("recover", "shop", ())
+        await until(lambda: system.service(PRIMARY) is not first)
+        assert await rows(database) == [1]
+        await check_read_only(database)
+        assert await database.set_limits(read_only=False) == DatabaseLimits(100_000)
+        with pytest.raises(StatementError, match="size limit"):
+            await database.execute("CREATE TABLE large AS SELECT zeroblob(200000)")
+
+    used(use, config=Config(placement=placement), rest_seconds=5.0 * (event == "hibernation"))
+
+
+@placements
+def test_next_registry_delivers_limits_that_were_only_stored(placement, monkeypatch):
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        await asyncio.sleep(5)
+        with monkeypatch.context() as patch:
+            patch.setattr(DatabaseActorReconciler, "_send_limits", lambda *_: asyncio.sleep(60))
+            with pytest.raises(Unreachable):
+                await driver.peers.call(
+                    REGISTRY_ACTOR_NAME, "set_limits", "shop", "", {"read_only": True}, seconds=1
+                )
+        await insert(database, 1)
+        system.kill(REGISTRY_ACTOR_NAME)
+        await asyncio.sleep(15)
+        await check_read_only(database)
+
+    used(use, config=Config(placement=placement))
+
+
+def test_delayed_limits_are_ignored():
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        earlier = await database.set_limits(protected=True)
+        await database.set_limits(read_only=True)
+        await driver.peers.call(
+            PRIMARY, "set_limits", database.asker.database_id, VersionedLimits(1, earlier)
+        )
+        await check_read_only(database)
+
+    used(use)
+
+
+def test_group_commit_keeps_the_limit():
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        await database.execute("CREATE TABLE blobs (v)")
+        await database.set_limits(max_bytes=100_000)
+        await database.execute("DELETE FROM blobs")
+        writes = [database.execute("INSERT INTO blobs VALUES (zeroblob(4000))") for _ in range(60)]
+        failed = [
+            one
+            for one in await asyncio.gather(*writes, return_exceptions=True)
+            if isinstance(one, StatementError)
+        ]
+        found = await database.execute("SELECT count(*) FROM blobs")
+        assert found.rows == [(60 - len(failed),)]
+        assert 90_000 < found.meta.size_after <= 100_000
+
+    used(use)
