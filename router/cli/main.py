@@ -24,6 +24,7 @@ from raylite.router.cli.commands.execute import execute
 from raylite.router.cli.commands.help import Group
 from raylite.router.cli.commands.http import serve, token
 from raylite.router.cli.commands.lifecycle import demo, down, up
+from raylite.router.cli.commands.limits import limits
 from raylite.router.cli.commands.location import durability, move
 from raylite.router.cli.commands.mcp import mcp
 from raylite.router.cli.commands.migrations import migrations
@@ -47,6 +48,7 @@ COMMANDS_BY_HELP_HEADING: Final = {
         execute,
         tail,
         migrations,
+        limits,
         placement,
         durability,
         move,

@@ -170,7 +170,7 @@ def list_databases_command(
 @data_dir_option
 @json_option
 def info(name: str, data_dir: Path | None, as_json: bool) -> None:
-    """Show a database's regions, size and replication lag.
+    """Show a database's regions, size, limits and replica lag.
 
     The output says where the database runs, and has one row for the primary and one for each running replica. The
     command does not wake a hibernating database.

@@ -78,7 +78,7 @@ from raylite.router.cli.printing.wording import count_with_noun
     multiple=True,
     metavar="NAME=VALUE",
     help=f"Change a setting, for this and later starts. Repeat the option to change several. Times are in seconds, "
-    f"and sizes may end in KiB, MiB or GiB. The settings are {', '.join(Config.__struct_fields__)}.",
+    f"and sizes may end in a unit, as in 2GiB. The settings are {', '.join(Config.__struct_fields__)}.",
 )
 @click.option(
     "--http",

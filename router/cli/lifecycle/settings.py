@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 
 from raylite.policies.config import check_setting
 from raylite.policies.errors import ParameterError
-
-_BYTES_PER_UNIT = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
-_BYTE_SIZE_PATTERN = re.compile(rf"([0-9]{{1,20}}) ?({'|'.join(_BYTES_PER_UNIT)})")
+from raylite.router.cli.sizes import parse_size_bytes
 
 
 def parse_setting_overrides(
@@ -43,9 +40,8 @@ def parse_setting_overrides(
 
 
 def _parse_setting_value(name: str, text: str) -> float | str:
-    is_size = name.endswith("_bytes")
-    if is_size and (size := _BYTE_SIZE_PATTERN.fullmatch(text)):
-        return int(size[1]) * _BYTES_PER_UNIT[size[2]]
+    if name.endswith("_bytes") and (size := parse_size_bytes(text)) is not None:
+        return size
     for kind in (int, float):
         try:
             return kind(text)

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from rich.filesize import decimal
+
+from raylite.policies.database_limits import DatabaseLimits
 from raylite.policies.head import HeadStatus
 from raylite.policies.restarts import Restart, RestartCause
 
@@ -40,6 +43,21 @@ def describe_primary_placement(host: str, *, asleep: bool) -> str:
     The label is "hibernating", the name of a shared host actor, or "dedicated" for an actor of its own.
     """
     return "hibernating" if asleep else host or "dedicated"
+
+
+def describe_size_limit(max_bytes: int | None) -> str:
+    """Return a database's size limit, both rounded and exact."""
+    return "none" if max_bytes is None else f"{decimal(max_bytes)} ({max_bytes:,} bytes)"
+
+
+def describe_limits(limits: DatabaseLimits) -> str:
+    """Return the limits that are set on a database, or "" if there are none."""
+    phrases = {
+        f"at most {describe_size_limit(limits.max_bytes)}": limits.max_bytes is not None,
+        "read-only": limits.read_only,
+        "protected from delete and restore": limits.protected,
+    }
+    return ", ".join(phrase for phrase, is_set in phrases.items() if is_set)
 
 
 def describe_unresponsive_actor(actor: str, starting: Collection[str] = ()) -> str:

@@ -34,6 +34,7 @@ from raylite.router.cli.printing.wording import (
     count_with_noun,
     describe_fault_tolerance,
     describe_head_node_loss,
+    describe_limits,
     describe_primary_placement,
     describe_restarts,
     describe_unresponsive_actor,
@@ -107,6 +108,8 @@ def print_database_info(found: DatabaseInfo, starting: Collection[str], *, as_js
     if found.placement != "auto":
         console.print(f"Placement: {found.placement}")
     console.print(f"Durability: {found.durability}, survives {found.survives.summary}")
+    if restrictions := describe_limits(found.limits):
+        console.print(f"Limits: {restrictions}")
     if found.allowed_regions:
         console.print(f"Stored only in: {', '.join(found.allowed_regions)}")
     if found.moving_to:
@@ -116,7 +119,11 @@ def print_database_info(found: DatabaseInfo, starting: Collection[str], *, as_js
             console.print(f"{actor.actor} is {step}")
     if found.asleep:
         console.print("The database is hibernating. The next query wakes it.")
-        return
+    else:
+        _print_actors_of_database(found, starting)
+
+
+def _print_actors_of_database(found: DatabaseInfo, starting: Collection[str]) -> None:
     if found.host:
         console.print(f"The primary runs in {found.host}.")
     if found.on_demand:
