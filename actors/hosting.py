@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from raylite.actors.features.calls.pool import FunctionProcessPool
 from raylite.actors.features.live.budget import LiveQueryCpuBudget
+from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.scheduler.resources import SqlExecutionResources
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
@@ -24,12 +25,14 @@ class SharedProcessResources:
         sql_resources: The threads, memory, admission control and child processes for SQL.
         function_process_pool: The processes that run the functions of `Database.call`.
         live_query_cpu_budget: The limit on the CPU time of live queries.
+        usage_outbox: The usage that the registry has not stored yet.
     """
 
     host: ActorService | None
     sql_resources: SqlExecutionResources
     function_process_pool: FunctionProcessPool
     live_query_cpu_budget: LiveQueryCpuBudget = field(default_factory=LiveQueryCpuBudget)
+    usage_outbox: UsageOutbox = field(default_factory=UsageOutbox)
 
     @classmethod
     def for_dedicated_actor(

@@ -540,7 +540,21 @@ MAX_KEPT_CANCELLED_QUERY_IDS = 1000
 LONG_QUERY_SECONDS = 1.0
 """Run time after which a query is cancelled if its Python caller was interrupted or its HTTP client disconnected."""
 MAX_STATEMENTS_IN_STATS = 1000
-"""Maximum number of distinct statements for which a primary or replica keeps statistics."""
+"""Maximum number of distinct statements that `usage` and `raylite insights` report for one database."""
+USAGE_DAYS = 31
+"""Number of days for which usage is kept, besides the current day."""
+USAGE_COLLECTION_SECONDS = 60.0
+"""Interval at which usage is stored. A process that crashes loses its usage since then."""
+USAGE_READ_SECONDS = 45.0
+"""Timeout of a request for usage."""
+USAGE_STATEMENTS_PER_HOUR = 50
+"""Number of statements that are kept for each database, hour, region and role. The most time-consuming ones stay."""
+USAGE_HOUR_ROWS = 1_000_000
+"""Number of hourly usage rows in a system above which the oldest hours are merged into days."""
+USAGE_STATEMENT_ROWS = 200_000
+"""Number of hourly statement rows in a system above which the cheapest ones are deleted."""
+UNSTORED_USAGE_SAMPLES = 10_000
+"""Number of usage samples that a process buffers while they cannot be stored. A sample covers one database and hour."""
 MAX_SQL_CHARACTERS_IN_STATS = 1000
 """Length to which the SQL in query statistics is truncated."""
 METRICS_SECONDS = 5.0

@@ -29,8 +29,10 @@ class InProcessReadCounts(msgspec.Struct):
         totals_by_sql: The statistics of each SQL text.
         slow_queries_by_bucket: A latency histogram. The key n counts the queries that took from 2**(n-1)
             to 2**n seconds. Those faster than 2**`FIRST_LATENCY_BUCKET_LOG2_SECONDS` seconds are left out.
+        response_bytes: The size of the returned rows in MessagePack.
     """
 
     queries: int = 0
     totals_by_sql: dict[str, StatementTotals] = {}
     slow_queries_by_bucket: dict[int, int] = {}
+    response_bytes: int = 0

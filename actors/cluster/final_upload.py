@@ -1,4 +1,4 @@
-"""Upload every acknowledged write to cold storage before a cluster stops.
+"""Store the latest usage, and upload every acknowledged write to cold storage before a cluster stops.
 
 The upload is directed by a child process. Ray blocks, or ends the calling process, when its head node hangs, and the
 caller must survive that to stop the cluster. A child also works from `atexit`, where no new thread can start.
@@ -7,6 +7,7 @@ caller must survive that to stop the cluster. A child also works from `atexit`, 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -45,7 +46,7 @@ UPLOAD_SUBPROCESS_TIMEOUT_SECONDS: Final = (
     CLUSTER_JOIN_TIMEOUT_SECONDS
     + PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS
     + PRIMARY_QUIESCE_TIMEOUT_SECONDS
-    + limits.ACTOR_CALL_TIMEOUT_SECONDS
+    + 2 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 )
 _MAX_FAILURES_IN_REPORT: Final = 5
 
@@ -141,16 +142,22 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadRe
         return UploadReport(UploadOutcome.FAILED, error.summary)
     if plan is None:
         return UploadReport(UploadOutcome.SYSTEM_NOT_RUNNING)
-    if not plan.settings.cold:
-        return UploadReport(UploadOutcome.COLD_STORAGE_OFF)
     primaries, hosts = (
         ray_actors.list_actor_names("primary:"),
         ray_actors.list_actor_names(HOST_ACTOR_NAME_PREFIX),
     )
     signal.alarm(0)
-    return asyncio.run(
-        upload_awake_databases(ray_calls.call, plan.record.registry_id, primaries, hosts, closing=closing)
-    )
+
+    async def store_usage_and_upload() -> UploadReport:
+        with contextlib.suppress(Error):
+            await ray_calls.call(REGISTRY_ACTOR_NAME, "collect_usage")
+        if not plan.settings.cold:
+            return UploadReport(UploadOutcome.COLD_STORAGE_OFF)
+        return await upload_awake_databases(
+            ray_calls.call, plan.record.registry_id, primaries, hosts, closing=closing
+        )
+
+    return asyncio.run(store_usage_and_upload())
 
 
 async def upload_awake_databases(

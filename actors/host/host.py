@@ -21,6 +21,7 @@ from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.primary import Primary
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
+from raylite.policies.features.usage import ReportId, UsageReport
 from raylite.policies.hosting import (
     ActorNotHostedReply,
     HostActorAssignments,
@@ -131,6 +132,10 @@ class Host(ActorService):
     def find_hosted_actor(self, actor: str) -> ActorService | None:
         """Return the running primary or replica with this name, or None."""
         return self.guest_supervisor.find_running_guest(actor)
+
+    async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
+        """Return this process's usage after the report `stored`."""
+        return self._process_context.usage_outbox.reports(stored)
 
     async def status(self) -> ActorStatus:
         """Return this host actor's status, with the totals and problems of its primaries and replicas."""

@@ -6,6 +6,7 @@ It has the same actors and files as any other system, so `raylite up` can open i
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -295,6 +296,9 @@ class LocalSystem:
         """
         self._is_stopping = True
         self._restart_scheduler.cancel_all()
+        if self.is_actor_running(REGISTRY_ACTOR_NAME):
+            with contextlib.suppress(Error):
+                await self.call_top_level_actor(REGISTRY_ACTOR_NAME, "collect_usage")
         for name in [
             REGISTRY_ACTOR_NAME,
             *self.primary_and_replica_names,

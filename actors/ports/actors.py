@@ -12,6 +12,7 @@ from typing import Protocol
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies.catalogue import DatabaseEntry, Fork, PageOfDatabaseEntries
 from raylite.policies.database_limits import DatabaseLimits, LimitChanges, VersionedLimits
+from raylite.policies.features.usage import ReportId, UsageQuery, UsageReport, UsageRows
 from raylite.policies.hosting import HostedActorBookmarkChanges
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.quorum import Members
@@ -100,6 +101,13 @@ class HostActorMethods(CommonActorMethods, Protocol):
 
         `source` and `version` are copied from the response to that poll.
         """
+
+
+class UsageReporter(Protocol):
+    """A host, or a dedicated primary or replica."""
+
+    async def usage_reports(self, stored: ReportId, /) -> list[UsageReport]:
+        """Return the process's usage after the report `stored`."""
 
 
 class RoutingActorMethods(Protocol):
@@ -209,6 +217,9 @@ class RegistryMethods(Protocol):
 
         `gone` names the followers that are permanently lost.
         """
+
+    async def read_usage(self, queries: Sequence[UsageQuery], /) -> list[UsageRows]:
+        """Return the rows of each query of the databases' usage."""
 
     async def add_api_token(self, token: Token, /) -> None:
         """Store a token of the HTTP API."""

@@ -23,6 +23,7 @@ from raylite.actors.features.calls.run import FunctionCallContext
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS, WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.imports import PrimaryImportExportHandler
 from raylite.actors.features.live.watchers import LongPollServer
+from raylite.actors.features.usage.meter import UsageMeter
 from raylite.actors.features.vectors.indexing import VectorIndexScheduler
 from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.platform import operations
@@ -74,6 +75,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.features.calls import Call
 from raylite.policies.features.transfer import TransferRequest
+from raylite.policies.features.usage import ReportId, UsageReport
 from raylite.policies.jurisdictions import id_suffix_of, with_id_suffix
 from raylite.policies.placement.location import check_regions_allowed
 from raylite.policies.query import Answer, Failure, LongPollOptions, Query, SpeculativeQuery
@@ -113,6 +115,10 @@ class Primary(ActorService):
             primary=True,
             host=self.process_context.host,
         )
+        self._usage_meter = UsageMeter(
+            self.process_context.usage_outbox, config.database_id, config.region, "primary"
+        )
+        self.query_responder.usage_recorder = self._usage_meter
         self._log_chunks_to_replicate_queue = LogChunkHandoffQueue(self._replicate_log_chunks)
         self._database_worker_threads = DatabaseWorkerThreads(
             config.database, environment.crash_and_restart_actor, self.process_context.sql_resources
@@ -266,6 +272,10 @@ class Primary(ActorService):
         await super().cancel_query(number)
         if self._query_dispatcher is not None:
             self._query_dispatcher.transaction_manager.cancel_by_query_id(number)
+
+    async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
+        """Return this process's usage after the report `stored`."""
+        return self.process_context.usage_outbox.reports(stored)
 
     async def status(self) -> ActorStatus:
         """Return the primary's state and problems."""
@@ -511,7 +521,7 @@ class Primary(ActorService):
         self._was_file_rebuilt_after_corruption = self._database_directory.is_database_file_invalidated()
         spool = ImportExportTempFolder(self._database_directory.temp_file_folder, clear=False)
         self._import_export_handler = PrimaryImportExportHandler(
-            self.name, self.region, spool, self._startup_gate
+            self.name, self.region, spool, self._startup_gate, self._usage_meter.record_import
         )
         self._cursor_manager = CursorManager(
             config.database,
@@ -635,6 +645,7 @@ class Primary(ActorService):
             after_write=indexing.start_if_needed,
         )
         self._enforce_limits()
+        self._usage_meter.record_size(self._database_bytes())
         indexing.start_if_needed()
         self._accepts_queries = True
         self._database_opened_at = boottime()
@@ -790,6 +801,7 @@ class Primary(ActorService):
             self._log_chunks_to_replicate_queue.update_backpressure(self.replicator.state_machine.leader)
         if self._query_dispatcher is not None:
             self._query_dispatcher.on_committed()
+            self._usage_meter.record_size(self._database_bytes())
         if self.archive_manager is not None:
             self.archive_manager.on_committed()
         if self.live_query_server is not None:

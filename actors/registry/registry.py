@@ -46,6 +46,7 @@ from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reports import FailureReportHandler
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
+from raylite.actors.registry.usage.collector import UsageCollector
 from raylite.actors.service.metrics import MetricSample
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
@@ -63,6 +64,7 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
+from raylite.policies.features.usage import UsageQuery, UsageRows
 from raylite.policies.hosting import HostActorLoadReport, PlacementMode
 from raylite.policies.jurisdictions import id_suffix_of, with_id_suffix
 from raylite.policies.names import checked_database_name
@@ -78,7 +80,6 @@ from raylite.policies.status import (
     DrainStatus,
     LocationStatus,
     QueryInFlight,
-    StatementTotals,
     SystemOverview,
 )
 from raylite.policies.system import (
@@ -145,6 +146,9 @@ class Registry:
         self._database_rebuilder = DatabaseRebuilder(
             catalogue, settings, self._catalogue_database_id, rebuilt, followers.send_request
         )
+        self._usage_collector: UsageCollector = UsageCollector(
+            databases, cluster, lambda: hosts.host_names, catalogue_primary.quorum_unix_time_us
+        )
         self._host_pool = hosts = HostPool(
             cluster,
             databases,
@@ -156,6 +160,7 @@ class Registry:
             spawn,
             self._on_host_report,
             self._hosted_actors_failing_to_close,
+            self._usage_collector.collect_last_reports,
         )
         self._actor_reconciler = reconciler = DatabaseActorReconciler(
             databases,
@@ -167,6 +172,7 @@ class Registry:
             self._route_publisher,
             settings.config,
             spawn,
+            self._usage_collector.collect_last_reports,
         )
 
         self._database_waker = DatabaseWaker(databases, reconciler, spawn)
@@ -320,6 +326,7 @@ class Registry:
             self._cold_storage_remover.run(),
             self._follower_log_audit.run(),
             self._drain_coordinator.run(),
+            self._usage_collector.run(),
         ):
             self.catalogue_primary.spawn(task)
 
@@ -785,6 +792,18 @@ class Registry:
         await self.ready()
         await self._route_publisher.publish()
 
+    # Usage
+
+    async def read_usage(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
+        """Return the rows of each query. They include what the responding actors have counted until now."""
+        await self.ready()
+        return await self._usage_collector.read(queries)
+
+    async def collect_usage(self) -> None:
+        """Store the usage that actors have counted, because the system is about to stop."""
+        if self._is_catalogue_open:
+            await self._usage_collector.collect()
+
     # API tokens
 
     async def add_api_token(self, token: Token) -> None:
@@ -982,10 +1001,6 @@ class Registry:
     async def metrics(self) -> list[MetricSample]:
         """Return the metrics of the catalogue's primary. See `Primary.metrics`."""
         return await self.catalogue_primary.metrics()
-
-    async def sql_statement_statistics(self) -> dict[str, StatementTotals]:
-        """Return the statistics of the catalogue's statements. See `Primary.sql_statement_statistics`."""
-        return await self.catalogue_primary.sql_statement_statistics()
 
     async def list_running_queries(self) -> list[QueryInFlight]:
         """Return the catalogue's queries in flight. See `Primary.list_running_queries`."""

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from math import frexp
 from typing import Final
 
+from msgspec.msgpack import encode
+
 from raylite.policies.query import Rows, Statement
 from raylite.policies.read_counts import (
     FIRST_LATENCY_BUCKET_LOG2_SECONDS,
@@ -46,6 +48,7 @@ class ReadQueryCounter:
                 tally.ms += ms
                 tally.rows_read += meta.rows_read or 0
                 tally.returned += len(result.rows)
+                counts.response_bytes += len(encode(result.rows))
                 if ms > tally.slowest_ms:  # noqa: PLR1730 - faster than a call of `max`
                     tally.slowest_ms = ms
             counts.queries += 1

@@ -19,6 +19,7 @@ from raylite.actors.core.history import LogHistory
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.transfers import ExportRequestHandler, SnapshotWithLogPosition
 from raylite.actors.features.live.watchers import LongPollServer
+from raylite.actors.features.usage.meter import UsageMeter
 from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.platform import operations, threads
 from raylite.actors.platform.machine import boottime, wall_seconds
@@ -52,6 +53,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.features.transfer import CloseTransferRequest, ReadExportPartRequest, StartExportRequest
+from raylite.policies.features.usage import ReportId, UsageReport
 from raylite.policies.query import Answer, Failure, LongPollOptions, Query
 from raylite.policies.read_counts import InProcessReadCounts
 from raylite.policies.status import ActorStatus, DatabaseFileCheck
@@ -78,6 +80,9 @@ class Replica(ActorService):
             settings,
             environment,
             host=self.process_context.host,
+        )
+        self.query_responder.usage_recorder = UsageMeter(
+            self.process_context.usage_outbox, config.database_id, config.region, "replica"
         )
         self._pending_reads = PendingReads(self.crash_after_short_delay)
         workers = DatabaseWorkerThreads(
@@ -424,6 +429,10 @@ class Replica(ActorService):
             *self.idle_timer.queries_in_progress.values(),
             *(self._cursor_manager.running_queries if self._cursor_manager else ()),
         )
+
+    async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
+        """Return this process's usage after the report `stored`."""
+        return self.process_context.usage_outbox.reports(stored)
 
     async def status(self) -> ActorStatus:
         """Return the replica's state, position, lag and problems."""

@@ -36,7 +36,7 @@ class CursorStatisticsRecorder(Protocol):
     """Counts the rows and time that a cursor's statement takes after the client has received the first batch."""
 
     def record_rows_after_first_batch(
-        self, sql: str, returned: int, rows_read: int, duration_ms: float
+        self, sql: str, returned: int, rows_read: int, duration_ms: float, size_bytes: int
     ) -> None:
         """Add the rows and time of a cursor's batches after the first to the query statistics."""
 
@@ -357,6 +357,7 @@ class Cursor:
             self._spooled_row_count,
             rows_read - (reported.rows_read or 0),
             final.duration_ms - reported.duration_ms,
+            self._stored_bytes,
         )
 
     async def _delete_batches_after_fetches(

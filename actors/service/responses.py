@@ -3,35 +3,37 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from heapq import nlargest
-from itertools import chain, cycle
+from collections.abc import Iterator, Sequence
 from math import frexp, inf
-from typing import Final
+from typing import Final, Protocol
 
 from raylite.actors.platform import tracing
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.client import QueryOutcome
-from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, PartlyApplied
-from raylite.policies.lru import BoundedStringKeyCache
-from raylite.policies.query import Answer, Failure, Query, error_to_failure
+from raylite.policies.query import Answer, Failure, Query, Rows, Statement, error_to_failure
 from raylite.policies.read_counts import (
     FIRST_LATENCY_BUCKET_LOG2_SECONDS,
-    KEY_FOR_STATEMENTS_OVER_LIMIT,
     InProcessReadCounts,
 )
-from raylite.policies.sql.fingerprints import replace_literals_with_placeholders
 from raylite.policies.status import StatementTotals, Work
 
 _LATENCY_BUCKETS_LOG2_SECONDS: Final = range(FIRST_LATENCY_BUCKET_LOG2_SECONDS, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
-MAX_TRACKED_STATEMENTS_WHEN_HOSTED: Final = 64
-"""The number of SQL statements whose statistics a hosted database keeps.
 
-It is small, because a host has up to 2,000 databases.
-"""
+
+class UsageRecorder(Protocol):
+    """Counts what one database uses. See `UsageMeter`."""
+
+    def record_request(self, statements: Sequence[Statement], results: Sequence[Rows], ms: float) -> None:
+        """Count a request that has run."""
+
+    def record_client_side_reads(self, counts: InProcessReadCounts) -> None:
+        """Count reads that a client ran in its own process."""
+
+    def record_later_batches(self, sql: str, reads: StatementTotals, size_bytes: int) -> None:
+        """Count what a cursor's statement used after its first batch of rows."""
 
 
 class QueryResponder:
@@ -39,27 +41,19 @@ class QueryResponder:
 
     Attributes:
         overall_query_statistics: The totals of all queries.
-        statistics_by_statement: Statistics of the most time-consuming statements, keyed by their SQL without literals.
+        usage_recorder: Also receives every query, if it is set.
     """
 
     def __init__(self, actor: str, region: str, *, primary: bool) -> None:
         self._actor_name, self._region, self._is_primary = actor, region, primary
         self.overall_query_statistics = Work()
         self._latency_histogram: Counter[int] = Counter()
-        self.statistics_by_statement: dict[str, StatementTotals] = {}
-        self._statement_statistics_cache: BoundedStringKeyCache[StatementTotals] = BoundedStringKeyCache(
-            limits.SQL_CACHE_ENTRIES
-        )
-        self._max_tracked_statements = limits.MAX_STATEMENTS_IN_STATS
+        self.usage_recorder: UsageRecorder | None = None
         self._host_actor_responder: QueryResponder | None = None
 
     def share_statistics_with_host_actor(self, host: QueryResponder) -> None:
-        """Also count all further queries in the statistics of the host actor that runs this primary or replica.
-
-        A host actor runs many databases, so each tracks only `MAX_TRACKED_STATEMENTS_WHEN_HOSTED` statements.
-        """
-        self._host_actor_responder, self._max_tracked_statements = host, MAX_TRACKED_STATEMENTS_WHEN_HOSTED
-        self._statement_statistics_cache = BoundedStringKeyCache(MAX_TRACKED_STATEMENTS_WHEN_HOSTED)
+        """Also count all further queries in the statistics of the host actor that runs this primary or replica."""
+        self._host_actor_responder = host
 
     def build_response(
         self, query: Query, execution: QueryOutcome, mark: Bookmark, began: float, ran: float | None = None
@@ -75,29 +69,19 @@ class QueryResponder:
                 query, self._actor_name, began, boottime() if ran is None else ran, sql_ms
             )
         work, host = self.overall_query_statistics, self._host_actor_responder
-        texts = chain(query.statements, cycle(query.statements[-1:]))  # A script has many results.
-        for statement, result in zip(texts, execution.results, strict=False):
-            meta, tally = (
-                result.meta,
-                self._statement_statistics_cache.get(statement.sql)
-                or self._get_or_add_statement_statistics(statement.sql),
-            )
-            read, written = meta.rows_read or 0, meta.rows_written or 0
+        for result in execution.results:
+            read, written = result.meta.rows_read or 0, result.meta.rows_written or 0
             work.rows_read += read
             work.rows_written += written
             if host is not None:
                 host.overall_query_statistics.rows_read += read
                 host.overall_query_statistics.rows_written += written
-            tally.runs += 1
-            tally.ms += meta.duration_ms
-            tally.slowest_ms = max(tally.slowest_ms, meta.duration_ms)
-            tally.rows_read += read
-            tally.rows_written += written
-            tally.returned += len(result.rows)
-        if execution.error is not None:
-            return self.build_failure_response(execution.error, str(mark))
         now = boottime()
         seconds = max(now - began, 1e-6)
+        if self.usage_recorder is not None:
+            self.usage_recorder.record_request(query.statements, execution.results, 1000 * seconds)
+        if execution.error is not None:
+            return self.build_failure_response(execution.error, str(mark))
         quorum_seconds = now - ran if execution.wrote and ran is not None else None
         self._record_successful_query(seconds, quorum_seconds)
         if host is not None:
@@ -119,28 +103,19 @@ class QueryResponder:
         self._latency_histogram[FIRST_LATENCY_BUCKET_LOG2_SECONDS] += counts.queries - sum(
             counts.slow_queries_by_bucket.values()
         )
-        for sql, reads in counts.totals_by_sql.items():
+        for reads in counts.totals_by_sql.values():
             self.overall_query_statistics.rows_read += reads.rows_read
             self.overall_query_statistics.seconds += reads.ms / 1000
-            if sql != KEY_FOR_STATEMENTS_OVER_LIMIT:
-                tally = self._statement_statistics_cache.get(sql) or self._get_or_add_statement_statistics(
-                    sql
-                )
-                tally.runs += reads.runs
-                tally.ms += reads.ms
-                tally.slowest_ms = max(tally.slowest_ms, reads.slowest_ms)
-                tally.rows_read += reads.rows_read
-                tally.returned += reads.returned
+        if self.usage_recorder is not None:
+            self.usage_recorder.record_client_side_reads(counts)
 
     def record_rows_after_first_batch(
-        self, sql: str, returned: int, rows_read: int, duration_ms: float
+        self, sql: str, returned: int, rows_read: int, duration_ms: float, size_bytes: int
     ) -> None:
         """Add to a statement's statistics the rows and the time that its cursor used after the first batch of rows."""
-        tally = self._statement_statistics_cache.get(sql) or self._get_or_add_statement_statistics(sql)
-        tally.ms += duration_ms
-        tally.slowest_ms = max(tally.slowest_ms, duration_ms)
-        tally.returned += returned
-        tally.rows_read += rows_read
+        if self.usage_recorder is not None:
+            reads = StatementTotals(0, duration_ms, duration_ms, rows_read, 0, returned)
+            self.usage_recorder.record_later_batches(sql, reads, size_bytes)
         self.overall_query_statistics.rows_read += rows_read
         if self._host_actor_responder is not None:
             self._host_actor_responder.overall_query_statistics.rows_read += rows_read
@@ -153,23 +128,6 @@ class QueryResponder:
         self._latency_histogram[frexp(seconds)[1]] += 1
         work.queries += 1
         work.seconds += seconds
-
-    def _get_or_add_statement_statistics(self, sql: str) -> StatementTotals:
-        """Return a SQL statement's statistics after a cache miss. Create them if the statement is new."""
-        text = replace_literals_with_placeholders(sql.strip()[: limits.MAX_SQL_CHARACTERS_IN_STATS])
-        if (
-            text not in self.statistics_by_statement
-            and len(self.statistics_by_statement) >= self._max_tracked_statements
-        ):
-            longest = nlargest(
-                self._max_tracked_statements // 2, self.statistics_by_statement.items(), lambda one: one[1].ms
-            )
-            self.statistics_by_statement = dict(longest)
-            self._statement_statistics_cache.clear()
-        tally = self.statistics_by_statement.setdefault(text, StatementTotals())
-        if self._host_actor_responder is None or len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS:
-            self._statement_statistics_cache.put(sql, tally)
-        return tally
 
     def build_failure_response(self, error: Error, mark: str = "") -> Failure:
         """Add a failed or rejected query to the statistics, and return its error response."""

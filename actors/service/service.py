@@ -38,7 +38,7 @@ from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
 from raylite.policies.port_range import parse_port_range
 from raylite.policies.query import Failure, Query, error_to_failure
-from raylite.policies.status import ActorStatus, QueryInFlight, StatementTotals
+from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.policies.system import Settings, database_of_actor
 
 SpawnTaskCallback = Callable[[Coroutine[object, object, None]], object]
@@ -223,10 +223,6 @@ class ActorService:
     async def status(self) -> ActorStatus:
         """Return the actor's status."""
         return ActorStatus(self.name, "", self.region, os.getpid(), "")
-
-    async def sql_statement_statistics(self) -> dict[str, StatementTotals]:
-        """Return the statistics of each SQL statement that the actor has run since its process started."""
-        return {**self.query_responder.statistics_by_statement}  # Ray pickles it on another thread
 
     async def metrics(self) -> list[MetricSample]:
         """Return the actor's current metrics."""

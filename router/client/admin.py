@@ -35,6 +35,7 @@ from raylite.router.client.database import AsyncDatabase, DatabaseInfo, build_da
 from raylite.router.client.handle_router import HandleRouter, SystemReference
 from raylite.router.client.regions import default_region
 from raylite.router.client.runtime import Runtime
+from raylite.router.features.usage.report import Usage, fetch_usage
 
 ResultT = TypeVar("ResultT")
 
@@ -96,6 +97,15 @@ class DatabaseAdmin:
                 if boottime() >= until:
                     raise
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+
+    async def usage(self, since_us: int | None, until_us: int | None) -> Usage:
+        """Return the database's usage between two Unix times in microseconds."""
+        registry = await self._get_registry_proxy()
+        if (await registry.lookup(self._name)).database_id != self._database_id:
+            raise DatabaseNotFound(self._name)
+        return (await fetch_usage(registry.read_usage, {self._database_id: self._name}, since_us, until_us))[
+            0
+        ]
 
     async def relocate(self, region: str, durability: str) -> None:
         """Have the registry start a move or a change of durability."""

@@ -28,6 +28,8 @@ from raylite.policies.patterns import name_matches_glob
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.status import Restored, TimeSpan, Verified
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+from raylite.router.client.moments import format_time_us
+from raylite.router.features.usage.report import Usage
 from raylite.router.remote.address import DatabaseUrl
 from raylite.router.remote.gateway import GatewayClient, retry_read
 from raylite.router.remote.transport import GatewayRouter, look_up
@@ -92,6 +94,26 @@ async def delete_database(url: str, token: str | None) -> None:
     await gateway.rest("DELETE", f"/{name}", object, _ADMIN_SECONDS)
 
 
+async def find_usage(
+    url: str, token: str | None, name: str, since_us: int | None, until_us: int | None
+) -> Usage | None:
+    """Return the usage of the database `name` at the URL's gateway, or None if the database does not exist."""
+    gateway, path = (
+        GatewayClient(DatabaseUrl.parse(url)[0], token),
+        f"/{name}/{_usage_path(since_us, until_us)}",
+    )
+    with suppress(DatabaseNotFound):
+        return await retry_read(partial(gateway.rest, "GET", path, Usage, _ADMIN_SECONDS))
+    return None
+
+
+def _usage_path(since_us: int | None, until_us: int | None) -> str:
+    period = {"since": since_us, "until": until_us}
+    return "usage?" + urlencode(
+        {name: format_time_us(one) for name, one in period.items() if one is not None}
+    )
+
+
 def _gateway_and_name(url: str, token: str | None) -> tuple[GatewayClient, str]:
     base, name = DatabaseUrl.parse(url)
     if not name:
@@ -132,6 +154,10 @@ class GatewayAdmin:
     async def set_limits(self, changes: LimitChanges) -> DatabaseLimits:
         """Change some of the database's limits."""
         return await self._call("PATCH", "limits", DatabaseLimits, changes)
+
+    async def usage(self, since_us: int | None, until_us: int | None) -> Usage:
+        """Return the database's usage between two Unix times in microseconds."""
+        return await retry_read(partial(self._call, "GET", _usage_path(since_us, until_us), Usage))
 
     async def relocate(self, region: str, durability: str) -> None:
         """Start a move or a change of durability."""

@@ -31,7 +31,7 @@ from raylite.policies.query import Statement as SqlStatement
 from raylite.policies.session import FIRST_UNCONSTRAINED, initial_session_state
 from raylite.policies.status import ActorStatus, LocationStatus, Restored, Survival, TimeSpan, Verified
 from raylite.policies.system import primary_actor_name, replica_actor_name
-from raylite.router.client.moments import Moment, parse_bookmark_or_none, parse_past_time_us
+from raylite.router.client.moments import Moment, parse_bookmark_or_none, parse_past_time_us, parse_period_us
 from raylite.router.client.sessions import (
     AsyncDatabaseOrSession,
     AsyncSession,
@@ -56,6 +56,7 @@ from raylite.router.features.files.transfer.common import Exported, ImportedFile
 from raylite.router.features.files.transfer.exporting import Exporter
 from raylite.router.features.files.transfer.formats import DumpSelection, choose_database_export_format
 from raylite.router.features.files.transfer.importing import Importer
+from raylite.router.features.usage.report import Usage
 from raylite.router.features.vectors import indexes as vector_indexes
 from raylite.router.query.router import Router
 
@@ -358,6 +359,10 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         check_limit_changes(changes)
         return await self._desk.set_limits(changes)
 
+    async def usage(self, since: Moment | None = None, until: Moment | None = None) -> Usage:
+        """Return what the database has used, by hour, region and role. See `Database.usage`."""
+        return await self._desk.usage(*parse_period_us(since, until))
+
     async def move(self, region: str) -> None:
         """Move the primary, and regional followers, to another region. See `Database.move`."""
         await self._desk.relocate(checked_region_name(str(region)), "")
@@ -518,6 +523,10 @@ class AdminOperations(Protocol):
 
     async def set_limits(self, changes: LimitChanges) -> DatabaseLimits:
         """Change some of the database's limits, and return all of them."""
+        ...
+
+    async def usage(self, since_us: int | None, until_us: int | None) -> Usage:
+        """Return the database's usage between two Unix times in microseconds."""
         ...
 
     async def relocate(self, region: str, durability: str) -> None:

@@ -259,23 +259,28 @@ def shutdown() -> None:
     with process.connect_disconnect_lock:
         backend, settings, warning = process.backend, process.settings, ""
         try:
-            if backend is not None and settings is not None and settings.cold:
+            _close_runtimes()  # they report their last in-process reads
+            if backend is not None and settings is not None:
                 warning = backend.flush_to_cold_storage()
         finally:
             _disconnect()
-    if warning:
+    if warning and settings is not None and settings.cold:
         warnings.warn(f"raylite was stopped. {warning}", RuntimeWarning, stacklevel=2)
+
+
+def _close_runtimes() -> None:
+    runtimes, process.runtimes_by_event_loop = process.runtimes_by_event_loop, {}
+    for loop, runtime in list(runtimes.items()):
+        if loop is background.loop_if_started:
+            background.run(runtime.close())
+        else:  # the program's own loop, which may be running on this thread
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(runtime.schedule_close)
 
 
 def _disconnect() -> None:
     with process.connect_disconnect_lock:
-        runtimes, process.runtimes_by_event_loop = process.runtimes_by_event_loop, {}
-        for loop, runtime in list(runtimes.items()):
-            if loop is background.loop_if_started:
-                background.run(runtime.close())
-            else:  # the program's own loop, which may be running on this thread
-                with suppress(RuntimeError):  # the loop is closed
-                    loop.call_soon_threadsafe(runtime.schedule_close)
+        _close_runtimes()
         process.settings = None
         if process.backend is not None:
             process.backend.close()

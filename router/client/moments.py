@@ -105,6 +105,23 @@ def parse_past_time_us(moment: Moment) -> int:
     return time
 
 
+def parse_period_us(since: Moment | None, until: Moment | None) -> tuple[int | None, int | None]:
+    """Convert the optional ends of a period to Unix microseconds. Raise `ParameterError` unless they are in order."""
+
+    def parse(moment: Moment) -> int:
+        try:
+            return parse_time_us(moment)
+        except ParameterError as error:
+            raise ParameterError(f"{moment!r} is not a valid time", error.advice) from None
+
+    start, end = (None if one is None else parse(one) for one in (since, until))
+    if start is not None and end is not None and start > end:
+        raise ParameterError(
+            f"the period ends at {format_time_us(end)}, before its start at {format_time_us(start)}"
+        )
+    return start, end
+
+
 def describe_point_in_time(moment: Moment) -> str:
     """Format a point in a database's history for display, as a bookmark or as a time in UTC."""
     return parse_bookmark_or_none(moment) or format_time_us(parse_time_us(moment))

@@ -68,6 +68,7 @@ class OperationRoutes:
         for method, path, endpoint, rule in (
             ("GET", "status", self.get_status, AccessRule(Scope.READ)),
             ("GET", "time_travel/span", self.get_span, AccessRule(Scope.READ)),
+            ("GET", "usage", self.get_usage, AccessRule(Scope.READ)),
             ("POST", "fork", self.fork, AccessRule(Scope.ADMIN, "fork")),
             ("POST", "verify", self.verify, AccessRule(Scope.ADMIN, "verify")),
             ("PUT", "placement", self.set_placement, AccessRule(Scope.ADMIN, "placement")),
@@ -93,6 +94,20 @@ class OperationRoutes:
         The result has the fields of Python's `TimeSpan`. Requires the `read` scope.
         """
         return success_response(await (await self._open(database)).span())
+
+    async def get_usage(
+        self,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        since: str = "",
+        until: str = "",
+    ) -> Response:
+        """Get the usage of a database by hour, region and role.
+
+        `since` and `until` are times in ISO 8601 format. The result has the fields of Python's `Usage`. Requires the
+        `read` scope.
+        """
+        return success_response(await (await self._open(database)).usage(since or None, until or None))
 
     async def fork(
         self,

@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from raylite.router.client.sessions import AsyncSession, AsyncTransaction
     from raylite.router.client.statements import AsyncPast, AsyncStatement
     from raylite.router.client.sync import Database, Past, Session, Statement, Transaction
+    from raylite.router.client.usage import usage
     from raylite.router.execution.cursors import AsyncRowStream, RowStream
     from raylite.router.execution.records import Record
     from raylite.router.execution.results import Meta, Result, Timings
@@ -78,6 +79,7 @@ if TYPE_CHECKING:
     from raylite.router.features.files.tables.options import Loaded
     from raylite.router.features.files.transfer.common import Exported, ImportedFile, Step
     from raylite.router.features.live.queries import AsyncLiveQuery, LiveQuery, LiveResult
+    from raylite.router.features.usage.report import StatementUsage, Usage, UsageCounts, UsageHour
     from raylite.router.ray_data.query_all import query_all
     from raylite.router.ray_data.read_sql import read_sql
     from raylite.router.ray_data.write_dataset import write_dataset
@@ -108,6 +110,8 @@ _LAZY: Final = {
     "router.features.feed.reader": ("Change",),
     "router.features.feed.snapshot": ("AsyncSnapshot", "Snapshot"),
     "router.features.feed.streams": ("AsyncChanges", "Changes"),
+    "router.client.usage": ("usage",),
+    "router.features.usage.report": ("StatementUsage", "Usage", "UsageCounts", "UsageHour"),
     "router.execution.records": ("Record",),
     "router.execution.results": ("Meta", "Result", "Timings"),
     "router.client.sessions": ("AsyncSession", "AsyncTransaction"),
@@ -185,6 +189,7 @@ __all__ = [
     "Snapshot",
     "Statement",
     "StatementError",
+    "StatementUsage",
     "Step",
     "StorageFailed",
     "StorageFull",
@@ -197,6 +202,9 @@ __all__ = [
     "Unavailable",
     "Unreachable",
     "UnsupportedVersion",
+    "Usage",
+    "UsageCounts",
+    "UsageHour",
     "VectorIndex",
     "Verified",
     "connect",
@@ -213,6 +221,7 @@ __all__ = [
     "set_routing_policy",
     "shutdown",
     "undrain_node",
+    "usage",
     "write_dataset",
 ]
 

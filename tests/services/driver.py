@@ -65,6 +65,9 @@ class Driver:
     async def set_limits(self, changes):
         raise NotAllowed("limits without a registry", "")
 
+    async def usage(self, since_us, until_us):
+        raise NotAllowed("usage without a registry", "")
+
     async def relocate(self, region, durability):
         raise NotAllowed("a move without a registry", "")
 

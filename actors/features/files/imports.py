@@ -7,7 +7,7 @@ an import runs, other writes wait, and reads use other connections.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack
 
 from raylite.actors.features.files.load import apply_uploaded_file
@@ -18,6 +18,7 @@ from raylite.actors.features.files.transfers import (
     SnapshotWithLogPosition,
 )
 from raylite.actors.platform import threads
+from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.storage.spool import ImportExportTempFile, ImportExportTempFolder
 from raylite.actors.stream.connection import Connection
@@ -40,6 +41,9 @@ from raylite.policies.features.transfer import (
     TransferRequest,
     UploadImportPartRequest,
 )
+
+ImportCounter = Callable[[int, int, int, float], None]
+"""Receives the statements, rows read, rows written and milliseconds of each committed import."""
 
 
 class FileImport:
@@ -135,7 +139,12 @@ class ImportRequestHandler:
     """
 
     def __init__(
-        self, owner: str, region: str, spool: ImportExportTempFolder, runner: InternalWriteJobRunner
+        self,
+        owner: str,
+        region: str,
+        spool: ImportExportTempFolder,
+        runner: InternalWriteJobRunner,
+        count: ImportCounter,
     ) -> None:
         self._actor_name, self._region, self._upload_file_spool, self._job_runner = (
             owner,
@@ -143,6 +152,7 @@ class ImportRequestHandler:
             spool,
             runner,
         )
+        self._count_import = count
         self._open_imports: ActiveImportsOrExports[FileImport] = ActiveImportsOrExports(owner)
         self.has_open_imports = self._open_imports.has_open_transfers
 
@@ -235,9 +245,13 @@ class ImportRequestHandler:
 
         It returns, or raises the import's error, only once a quorum has committed what the import saw.
         """
+        began = boottime()
         result, mark = await self._job_runner.run(database, ImportJob(load, seconds))
         if result.execution_result.error is not None:
             raise result.execution_result.error
+        self._count_import(
+            load.statement_count, load.rows_read, load.changed_row_count, 1000 * (boottime() - began)
+        )
         return str(mark)
 
     async def _close_import(self, transfer: str) -> None:
@@ -265,11 +279,16 @@ class PrimaryImportExportHandler:
     """
 
     def __init__(
-        self, name: str, region: str, spool: ImportExportTempFolder, runner: InternalWriteJobRunner
+        self,
+        name: str,
+        region: str,
+        spool: ImportExportTempFolder,
+        runner: InternalWriteJobRunner,
+        count: ImportCounter,
     ) -> None:
         self._actor_name, self._job_runner = name, runner
         self._export_handler = ExportRequestHandler(name, spool, self._take_export_snapshot)
-        self._import_handler = ImportRequestHandler(name, region, spool, runner)
+        self._import_handler = ImportRequestHandler(name, region, spool, runner, count)
 
     def handle_request(
         self, request: TransferRequest, connection: Connection | None

@@ -91,7 +91,7 @@ class Catalogue:
 
     async def migrate(self) -> None:
         """Create or migrate the catalogue's tables. See `schema.migrate`."""
-        await schema.migrate(self._run_statements)
+        await schema.migrate(self.run_statements)
 
     async def check_lease(self) -> None:
         """Raise an `Error` unless this registry holds the lease on the catalogue's database.
@@ -136,7 +136,7 @@ class Catalogue:
                 Statement("DELETE FROM deleted WHERE id = ?", (entry.database_id,)),
             ]
         try:
-            await self._run_statements(*new)
+            await self.run_statements(*new)
         except ConstraintError:
             if await self.run_statement("SELECT 1 FROM deleted WHERE id = ?", entry.database_id):
                 raise NotAllowed(
@@ -201,7 +201,7 @@ class Catalogue:
     async def find_by_name(self, name: str, *, after_writes: bool = False) -> DatabaseEntry | None:
         """Return the database with this name, or None. With `after_writes`, the read waits for the queued writes."""
         select = Statement(f"{_SELECT_DATABASES_SQL} WHERE name = ?", (name,))
-        rows = await self._run_statements(select, expect_read=not after_writes)
+        rows = await self.run_statements(select, expect_read=not after_writes)
         return _decode_database_entry(rows[0]) if rows else None
 
     async def filter_existing_database_ids(self, database_ids: Sequence[str]) -> set[str]:
@@ -305,7 +305,7 @@ class Catalogue:
         """Replace a database with its tombstone, which frees its name."""
         members = msgspec.msgpack.encode(entry.members)
         insert = "INSERT OR IGNORE INTO deleted (id, members, deleted_us) VALUES (?, ?, ?)"
-        await self._run_statements(
+        await self.run_statements(
             Statement(insert, (entry.database_id, members, deleted_us)),
             Statement(
                 f"INSERT OR IGNORE INTO former (id, became, {_COLUMNS_KEPT_FOR_UNDELETE})"
@@ -379,7 +379,7 @@ class Catalogue:
         Call this once its objects are gone from cold storage. An undeleted database can still be found by its
         former id afterwards.
         """
-        await self._run_statements(
+        await self.run_statements(
             Statement("DELETE FROM deleted WHERE id = ? AND told", (database_id,)),
             Statement(
                 "DELETE FROM former WHERE id = ?1 AND became = '' AND NOT EXISTS (SELECT 1 FROM deleted WHERE id = ?1)",
@@ -398,7 +398,7 @@ class Catalogue:
         databases and tombstones. The catalogue's history then diverges from the lost system's.
         """
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
-        await self._run_statements(
+        await self.run_statements(
             Statement("INSERT INTO systems (id) VALUES (?)", (system_id,)),
             Statement(f"UPDATE databases SET {_CLEAR_MEMBERS_SQL}", ()),
             Statement("UPDATE deleted SET members = NULL", ()),
@@ -408,16 +408,16 @@ class Catalogue:
     async def record_database_rebuild(self, database_id: str, rebuilt: RecoveryPoint) -> None:
         """Record a database's rebuild from cold storage: store its recovery point and clear its members, atomically."""
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) VALUES (?, ?)"
-        await self._run_statements(
+        await self.run_statements(
             Statement(f"UPDATE databases SET {_CLEAR_MEMBERS_SQL} WHERE id = ?", (database_id,)),
             Statement(insert, (database_id, msgspec.json.encode(rebuilt).decode())),
         )
 
     async def run_statement(self, sql: str, *params: Value) -> Sequence[tuple[Value, ...]]:
         """Run one statement and return its rows. A SELECT runs on a read connection."""
-        return await self._run_statements(Statement(sql, params), expect_read=sql.startswith("SELECT"))
+        return await self.run_statements(Statement(sql, params), expect_read=sql.startswith("SELECT"))
 
-    async def _run_statements(
+    async def run_statements(
         self, *statements: Statement, expect_read: bool = False
     ) -> Sequence[tuple[Value, ...]]:
         """Run statements in one transaction, and return the rows of the last."""
@@ -428,7 +428,7 @@ class Catalogue:
         )
         answer = await self._run_query(query)
         if expect_read and answer == RESEND_AS_WRITE_RESPONSE:
-            return await self._run_statements(*statements)
+            return await self.run_statements(*statements)
         if isinstance(answer, Failure):
             raise error_from_failure(answer)
         return answer.results[-1].rows

@@ -47,6 +47,7 @@ class CataloguePrimary(Primary):
             wan_compression=given.wan_compression,
         )
         super().__init__(config, msgspec.structs.replace(settings, config=own), environment)
+        self.query_responder.usage_recorder = None  # the catalogue is no tenant
         self._registry, self._on_ready_for_queries, self._get_registry_problems = registrar, opened, problems
 
     def _actor_name(self) -> str:

@@ -80,6 +80,24 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
         "ALTER TABLE databases ADD COLUMN limits TEXT NOT NULL DEFAULT '{}'",
         "ALTER TABLE former ADD COLUMN limits TEXT NOT NULL DEFAULT '{}'",
     ),
+    # 8: usage. The keys begin with the hour, so that a report changes few pages.
+    (
+        """CREATE TABLE usage_hours (
+          hour INTEGER, id TEXT, region TEXT, role TEXT, first_size INTEGER, max_size INTEGER, requests INTEGER,
+          read_queries INTEGER, write_queries INTEGER, rows_read INTEGER, rows_written INTEGER, response_bytes INTEGER,
+          ms REAL, ms_histogram TEXT, response_bytes_histogram TEXT, PRIMARY KEY (hour, id, region, role)
+        ) STRICT, WITHOUT ROWID""",
+        """CREATE TABLE usage_statements (
+          hour INTEGER, id TEXT, region TEXT, role TEXT, sql TEXT, runs INTEGER, ms REAL, slowest_ms REAL,
+          rows_read INTEGER, rows_written INTEGER, returned INTEGER, PRIMARY KEY (hour, id, region, role, sql)
+        ) STRICT, WITHOUT ROWID""",
+        """CREATE TABLE usage_sizes (
+          id TEXT PRIMARY KEY, first_hour INTEGER, size INTEGER, resized_us INTEGER
+        ) STRICT, WITHOUT ROWID""",
+        """CREATE TABLE usage_sources (
+          source TEXT PRIMARY KEY, number INTEGER NOT NULL, hour INTEGER
+        ) STRICT, WITHOUT ROWID""",
+    ),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

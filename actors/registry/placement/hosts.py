@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from itertools import count
 from typing import Final
 
@@ -56,7 +56,9 @@ class HostPool:
         spawn: SpawnTaskCallback,
         on_report: Callable[[HostSupervisor, HostActorLoadReport], None],
         actors_that_failed_to_close: Callable[[str], tuple[str, ...]],
+        before_kill: Callable[[str], Awaitable[None]],
     ) -> None:
+        self._before_kill = before_kill
         self._supervisor_dependencies = HostSupervisorDependencies(
             cluster,
             databases,
@@ -104,6 +106,7 @@ class HostPool:
         """
         if guests := self._awake_databases.used_and_reserved_slot_count(name):
             raise Unreachable(name, f"the host still has {guests:,} guests")
+        await self._before_kill(name)
         await self[name].stop()
         del self._supervisors[name]
 

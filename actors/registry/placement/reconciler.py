@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -72,7 +72,9 @@ class DatabaseActorReconciler:
         route_publisher: RoutePublisher,
         config: Config,
         spawn: SpawnTaskCallback,
+        before_kill: Callable[[str], Awaitable[None]],
     ) -> None:
+        self._before_kill = before_kill
         self._database_entry_store, self._awake_databases, self._cluster, self._host_pool = (
             databases,
             databases.awake_databases,
@@ -223,6 +225,7 @@ class DatabaseActorReconciler:
                 await self._stop_actor(TrackedDatabaseActor(actor, "", ""), gracefully=True)
                 await self._cluster.start_primary(primary_config(entry), avoid, strictly=True, node=node)
             else:
+                await self._before_kill(actor)
                 await self._cluster.kill_actor(actor)
                 await self._cluster.start_replica(entry, region_of_replica(actor), avoid, strictly=True)
         except BaseException:
@@ -444,6 +447,7 @@ class DatabaseActorReconciler:
                 await self._cluster.actor_proxy(
                     Primary, instance.actor_name, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
                 ).stop()
+        await self._before_kill(instance.actor_name)
         await self._cluster.kill_actor(instance.actor_name)
 
 

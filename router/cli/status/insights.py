@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from operator import attrgetter
 from typing import Final
 
 import msgspec
 
-from raylite.actors.cluster.ray_calls import call
-from raylite.actors.ports.rpc import make_actor_proxy
-from raylite.actors.service.service import ActorService
 from raylite.policies.errors import Error
 from raylite.policies.query import RayliteGeneratedSql
 from raylite.policies.status import StatementTotals
 from raylite.router.cli.printing.wording import QUERY_RANKING_MEASURES
 from raylite.router.cli.status.indexes import suggest_indexes
 from raylite.router.client import api
-from raylite.router.client.database import DatabaseInfo, expected_running_actor_names
 from raylite.router.client.sync import Database
 from raylite.router.dbapi.parameters import null_for_each_parameter
-from raylite.router.execution.background import background
+from raylite.router.features.usage.report import StatementUsage
 
 _READ_SCHEMA_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
 
@@ -46,37 +40,17 @@ def fetch_query_insights(
 ) -> list[QueryInsight]:
     """Return the database's most expensive queries, ranked by the measure `by`."""
     database = api.connect(name)
-    return add_scans_and_index_suggestions(
-        merge_and_rank_query_statistics(background.run(_fetch_query_statistics(database.info())), by, count),
-        database,
-    )
+    return add_scans_and_index_suggestions(rank_statements(database.usage().statements, by, count), database)
 
 
-async def _fetch_query_statistics(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
-    """Fetch the query statistics of the primary and of each replica that responds."""
-    asked = [
-        make_actor_proxy(ActorService, call, one).sql_statement_statistics()
-        for one in expected_running_actor_names(info)
+def rank_statements(statements: Iterable[StatementUsage], by: str, count: int) -> list[QueryInsight]:
+    """Return the top `count` statements by the measure `by`, without the EXPLAINs that this module runs."""
+    found = [
+        QueryInsight(one.runs, one.ms, one.slowest_ms, one.rows_read, one.rows_written, one.returned, one.sql)
+        for one in statements
+        if not one.sql.upper().startswith("EXPLAIN")
     ]
-    found = await asyncio.gather(*asked, return_exceptions=True)
-    return [one for one in found if not isinstance(one, BaseException)]
-
-
-def merge_and_rank_query_statistics(
-    copies: Iterable[Mapping[str, StatementTotals]], by: str, count: int
-) -> list[QueryInsight]:
-    """Merge the query statistics of the primary and the replicas, and return the top `count` by the measure `by`."""
-    found: defaultdict[str, QueryInsight] = defaultdict(QueryInsight)
-    for copy in copies:
-        for text, one in copy.items():
-            if not text.upper().startswith("EXPLAIN"):
-                mine = found[text]
-                mine.text = text
-                mine.slowest_ms = max(mine.slowest_ms, one.slowest_ms)
-                for measure in QUERY_RANKING_MEASURES:
-                    if measure != "slowest_ms":
-                        setattr(mine, measure, getattr(mine, measure) + getattr(one, measure))
-    return sorted(found.values(), key=attrgetter(by), reverse=True)[:count]
+    return sorted(found, key=attrgetter(by), reverse=True)[:count]
 
 
 def add_scans_and_index_suggestions(found: Iterable[QueryInsight], database: Database) -> list[QueryInsight]:

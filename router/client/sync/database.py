@@ -35,6 +35,7 @@ from raylite.router.features.feed.settings import (
 )
 from raylite.router.features.files.tables.options import Loaded
 from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback
+from raylite.router.features.usage.report import Usage
 
 T = TypeVar("T")
 
@@ -719,6 +720,31 @@ class Database(DatabaseOrSession):
         """
         change = self._inner.set_limits(max_bytes=max_bytes, read_only=read_only, protected=protected)
         return background.run(change, 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
+
+    def usage(self, since: Moment | None = None, until: Moment | None = None) -> Usage:
+        """Return what the database has used, by hour, region and role. A hibernating database is not woken.
+
+        The result covers every client, and each hour that overlaps the period. See [Usage and tenant limits](usage.md).
+
+        Args:
+            since: The start of the period: a datetime, a Unix timestamp, or text such as `7 days ago`. By default, the
+                period starts with the oldest usage that is kept, 31 days ago.
+            until: The end of the period, which is excluded. The default is now.
+
+        Returns:
+            The totals, the hours and the costliest statements.
+
+        Raises:
+            ParameterError: A time is invalid.
+            DatabaseNotFound: The database was deleted.
+            Unavailable: raylite's registry did not respond, or is busy.
+
+        Example:
+            ```python
+            print(db.usage(since="1 day ago").total.rows_written)
+            ```
+        """
+        return background.run(self._inner.usage(since, until), 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
 
     def move(self, region: str) -> None:
         """Move the primary to another region, together with the followers if the durability is `"region"`.

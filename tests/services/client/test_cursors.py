@@ -27,6 +27,7 @@ from raylite.actors.stream.codec import WireMessage
 from raylite.policies import limits
 from raylite.policies.cursor import CursorKeepaliveRequest, FetchCursorBatchRequest
 from raylite.policies.errors import CursorLost, LimitExceeded, ParameterError, StatementError, StorageFull
+from raylite.policies.features.usage import ReportId
 from raylite.router.client.sync import Database
 
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
@@ -370,7 +371,8 @@ def test_async_sqlalchemy_never_waits_on_its_loop(database: Database) -> None:
 def test_later_batches_are_counted(served: PythonSystem, database: Database) -> None:
     sql = "SELECT i AS counted FROM t"
     [*database.prepare(sql).stream()]
-    tally = service(served).query_responder.statistics_by_statement[sql]
+    reports = service(served).process_context.usage_outbox.reports(ReportId())
+    tally = reports[-1].samples[-1].statements[sql]
     assert (tally.runs, tally.returned) == (1, ROWS)
     assert tally.rows_read >= ROWS
 

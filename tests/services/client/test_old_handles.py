@@ -31,6 +31,7 @@ CALLS = {
     "verify": lambda db, _: db.verify(),
     "relocate": lambda db, _: db.set_durability("region"),
     "set_limits": lambda db, _: db.set_limits(read_only=True),
+    "usage": lambda db, _: db.usage(),
     "span": lambda db, _: db.span(),
 }
 

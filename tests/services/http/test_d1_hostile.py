@@ -30,7 +30,7 @@ READS = {
     ("POST", f"{SHOP}/query"), ("POST", f"{SHOP}/raw"), ("POST", "/d1/shop"), ("POST", "/d1/shop/query"),
     ("POST", "/query"), ("POST", "/execute"), ("POST", "/dump"),
     ("GET", f"{SHOP}/watch"), ("POST", f"{SHOP}/watch"), ("GET", f"{SHOP}/changes"),
-    ("GET", f"{SHOP}/status"), ("GET", f"{SHOP}/time_travel/span"),
+    ("GET", f"{SHOP}/status"), ("GET", f"{SHOP}/time_travel/span"), ("GET", f"{SHOP}/usage"),
 }  # fmt: skip
 HOURS = {"datetimeHour_geq": "2026-01-01T00:00:00Z", "datetimeHour_leq": "2026-01-02T00:00:00Z"}
 BODY = {"query": "d1QueriesAdaptiveGroups", "variables": {"filter": {"AND": [{"databaseId": UUID, **HOURS}]}}}

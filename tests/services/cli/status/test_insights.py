@@ -5,11 +5,11 @@ import re
 import pytest
 from tests.services.python_system import PythonSystem
 
-from raylite.policies.status import StatementTotals
+from raylite import StatementUsage
 from raylite.router.cli.status.indexes import suggest_indexes
 from raylite.router.cli.status.insights import (
     add_scans_and_index_suggestions,
-    merge_and_rank_query_statistics,
+    rank_statements,
 )
 
 
@@ -21,21 +21,14 @@ def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonS
         "SELECT * FROM big x, big y WHERE x.b = y.b AND x.a = :named",
         "SELECT * FROM dropped",
     )
-    copies = [
-        {
-            whole: StatementTotals(2, 5.0, 4.0, 20, 0, 1),
-            single: StatementTotals(9, 1.0, 0.5, 9, 0, 9),
-            f"EXPLAIN {whole}": StatementTotals(1, 99.0),
-        },
-        {
-            whole: StatementTotals(1, 3.0, 3.0, 10, 0, 1),
-            joined: StatementTotals(1, 7.5, 7.5),
-            gone: StatementTotals(1, 0.1, 0.1),
-        },
+    statements = [
+        StatementUsage(single, 9, 1.0, 0.5, 9, 0, 9),
+        StatementUsage(whole, 3, 8.0, 4.0, 30, 0, 2),
+        StatementUsage(f"EXPLAIN {whole}", 1, 99.0, 99.0, 0, 0, 0),
+        StatementUsage(joined, 1, 7.5, 7.5, 0, 0, 0),
+        StatementUsage(gone, 1, 0.1, 0.1, 0, 0, 0),
     ]
-    found = add_scans_and_index_suggestions(
-        merge_and_rank_query_statistics(copies, "ms", 4), served.database("enam")
-    )
+    found = add_scans_and_index_suggestions(rank_statements(statements, "ms", 4), served.database("enam"))
     assert [one.text for one in found] == [whole, joined, single, gone]
     assert (found[0].runs, found[0].ms, found[0].slowest_ms, found[0].rows_read) == (3, 8.0, 4.0, 30)
     assert [one.scans for one in found] == [("SCAN big",), ("SCAN y",), (), ()]
@@ -45,7 +38,7 @@ def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonS
         (),
         "",
     )
-    assert [one.text for one in merge_and_rank_query_statistics(copies, "runs", 1)] == [single]
+    assert [one.text for one in rank_statements(statements, "runs", 1)] == [single]
 
 
 SCHEMA = [

@@ -18,7 +18,7 @@ INCREMENT = "UPDATE counter SET n = n + 1"
 @pytest.fixture
 def catalogue(tmp_path):
     database = CatalogueDatabase(tmp_path / "catalogue")
-    asyncio.run(migrate(database.catalogue._run_statements, COUNTER))
+    asyncio.run(migrate(database.catalogue.run_statements, COUNTER))
     yield database.catalogue
     database.engine.close()
 
@@ -37,10 +37,10 @@ def test_migration_with_unknown_outcome_is_applied_once(catalogue, fate):
         if len(statements) > 1:
             attempts.append(statements)
             if (fate, len(attempts)) in (("committed", 1), ("committed late", 2)):
-                await catalogue._run_statements(*attempts[0])
+                await catalogue.run_statements(*attempts[0])
             if len(attempts) == 1:
                 raise OutcomeUnknown("_registry", "no reply")
-        return await catalogue._run_statements(*statements)
+        return await catalogue.run_statements(*statements)
 
     asyncio.run(migrate(run, (*COUNTER, (INCREMENT,))))
     assert state(catalogue) == (1, len(COUNTER) + 1)
@@ -48,9 +48,7 @@ def test_migration_with_unknown_outcome_is_applied_once(catalogue, fate):
 
 def test_migration_that_fails_halfway_changes_nothing(catalogue):
     with pytest.raises(ConstraintError):
-        asyncio.run(
-            migrate(catalogue._run_statements, (*COUNTER, (INCREMENT, "UPDATE counter SET n = NULL")))
-        )
+        asyncio.run(migrate(catalogue.run_statements, (*COUNTER, (INCREMENT, "UPDATE counter SET n = NULL"))))
     assert state(catalogue) == (0, len(COUNTER))
 
 
@@ -65,7 +63,7 @@ def test_marker_tables_become_states(tmp_path):
     catalogue, members = database.catalogue, msgspec.msgpack.encode(Members(()))
 
     async def case():
-        await migrate(catalogue._run_statements, MIGRATIONS[:3])
+        await migrate(catalogue.run_statements, MIGRATIONS[:3])
         for name in ("active", "creating", "hibernated", "recovering"):
             has_log = name in ("active", "hibernated")
             insert = "INSERT INTO databases VALUES (?1, ?1, ?2, 'enam', '', 'auto', 0)"
@@ -87,7 +85,7 @@ def test_tombstone_without_a_placement_can_be_restored(tmp_path):
     catalogue = database.catalogue
 
     async def case():
-        await migrate(catalogue._run_statements, MIGRATIONS[:4])
+        await migrate(catalogue.run_statements, MIGRATIONS[:4])
         await catalogue.run_statement("INSERT INTO deleted VALUES ('id', NULL, 1, 0)")
         await catalogue.run_statement("INSERT INTO former VALUES ('id', 'shop', 'weur', 'disabled', '')")
         await catalogue.migrate()

@@ -6,12 +6,15 @@ from types import SimpleNamespace
 import pytest
 
 from raylite.actors.core.replica import PublishToReaders
+from raylite.actors.features.usage.meter import UsageMeter
+from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.replica import database
 from raylite.actors.replica.read_counter import ReadQueryCounter
 from raylite.actors.service.responses import QueryResponder
 from raylite.policies import limits
 from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Unreachable
+from raylite.policies.features.usage import ReportId
 from raylite.policies.query import Rows, Statement, StatementMeta
 from raylite.policies.read_counts import MAX_STATEMENTS_PER_REPORT
 from raylite.policies.status import ActorStatus, StatementTotals, with_zero_lag_if_caught_up
@@ -24,6 +27,8 @@ def result(ms=0.01):
 
 def test_reported_reads_reach_totals_histogram_and_insights():
     counter, responder = ReadQueryCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
+    outbox = UsageOutbox()
+    responder.usage_recorder = UsageMeter(outbox, "id", "weur", "replica")
     counter.count_query([Statement("SELECT 1")], [result(0.125)])
     counter.count_query([Statement("SELECT 2"), Statement("SELECT n FROM t")], [result(0.25), result(0.5)])
     responder.record_client_side_reads(counter.take_unreported_read_counts())
@@ -33,7 +38,9 @@ def test_reported_reads_reach_totals_histogram_and_insights():
         9,
     )
     assert responder.overall_query_statistics.seconds == pytest.approx(0.000875)
-    assert [*responder.statistics_by_statement.values()] == [
+    (sample,) = outbox.reports(ReportId())[0].samples
+    assert (sample.requests, sample.read_queries, sample.rows_read, sample.response_bytes) == (2, 3, 9, 15)
+    assert [*sample.statements.values()] == [
         StatementTotals(2, 0.375, 0.25, 6, 0, 4),
         StatementTotals(1, 0.5, 0.5, 3, 0, 2),
     ]
@@ -43,13 +50,15 @@ def test_reported_reads_reach_totals_histogram_and_insights():
 
 def test_counter_is_bounded_and_keeps_the_totals():
     counter, responder = ReadQueryCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
+    outbox = UsageOutbox()
+    responder.usage_recorder = UsageMeter(outbox, "id", "weur", "replica")
     for number in range(2 * MAX_STATEMENTS_PER_REPORT):
         counter.count_query([Statement(f"SELECT c{number}")], [result()])
     counts = counter.take_unreported_read_counts()
     responder.record_client_side_reads(counts)
-    assert (len(counts.totals_by_sql), len(responder.statistics_by_statement)) == (
+    assert (len(counts.totals_by_sql), outbox.reports(ReportId())[0].samples[0].read_queries) == (
         MAX_STATEMENTS_PER_REPORT + 1,
-        MAX_STATEMENTS_PER_REPORT,
+        2 * MAX_STATEMENTS_PER_REPORT,
     )
     assert (responder.overall_query_statistics.queries, responder.overall_query_statistics.rows_read) == (
         2 * MAX_STATEMENTS_PER_REPORT,

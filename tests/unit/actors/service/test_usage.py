@@ -12,7 +12,6 @@ from raylite.actors.service import responses
 from raylite.actors.service.metrics import MetricSample, collect_actor_metrics
 from raylite.actors.service.responses import QueryResponder
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, StatementError
 from raylite.policies.metrics import METRIC_INFO_BY_NAME
@@ -26,7 +25,7 @@ from raylite.policies.query import (
     StatementMeta,
 )
 from raylite.policies.sql.fingerprints import replace_literals_with_placeholders
-from raylite.policies.status import ActorStatus, StatementTotals
+from raylite.policies.status import ActorStatus
 
 MARK = Bookmark(3, 14, b"four", bytes(12))
 ASKED = Query("id", Mode.RUN, (Statement("SELECT n FROM t WHERE n = 1"),), "", 1.0)
@@ -98,40 +97,6 @@ def test_latency_is_a_cumulative_histogram(served: QueryResponder) -> None:
 )
 def test_texts_with_other_values_are_the_same(text: str, plain: str) -> None:
     assert replace_literals_with_placeholders(text) == plain
-
-
-def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(limits, "MAX_STATEMENTS_IN_STATS", 4)
-    served = QueryResponder("primary:shop", "weur", primary=True)
-    for name, ms in [("a", 5.0), ("a", 7.0), ("b", 1.0), ("c", 9.0), ("d", 2.0), ("e", 0.5), ("a", 1.0)]:
-        for value in (1, 2):
-            did = StatementMeta(ms, 0, 0, False, 0, 3, 0)
-            query = Query("id", Mode.RUN, (Statement(f"SELECT {name} FROM t WHERE n = {value}"),), "", 1.0)
-            served.build_response(
-                query, ExecutionResult([Rows(("n",), [(1,)], did)], wrote=False), MARK, 999.0
-            )
-    texts = {
-        name: served.statistics_by_statement.get(f"SELECT {name} FROM t WHERE n = ?") for name in "abcde"
-    }
-    assert texts["a"] == StatementTotals(runs=6, ms=26.0, slowest_ms=7.0, rows_read=18, returned=6)
-    assert texts["c"] == StatementTotals(runs=2, ms=18.0, slowest_ms=9.0, rows_read=6, returned=2)
-    assert texts["e"] == StatementTotals(runs=2, ms=1.0, slowest_ms=0.5, rows_read=6, returned=2)
-    assert texts["b"] is texts["d"] is None
-
-
-def test_guest_keeps_few_statements() -> None:
-    served = QueryResponder("primary:shop", "weur", primary=True)
-    served.share_statistics_with_host_actor(QueryResponder("host:weur:0", "weur", primary=False))
-    for number in range(3 * responses.MAX_TRACKED_STATEMENTS_WHEN_HOSTED):
-        query = Query("id", Mode.RUN, (Statement(f"SELECT n FROM t{number}"),), "", 1.0)
-        served.build_response(query, execution(), MARK, 0.0)
-    assert (
-        responses.MAX_TRACKED_STATEMENTS_WHEN_HOSTED // 2
-        <= len(served.statistics_by_statement)
-        <= responses.MAX_TRACKED_STATEMENTS_WHEN_HOSTED
-    )
 
 
 def metrics() -> list[MetricSample]:

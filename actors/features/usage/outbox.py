@@ -1,0 +1,43 @@
+"""Keeps a process's usage until the registry has stored it."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raylite.actors.platform.machine import token_hex
+from raylite.policies import limits
+from raylite.policies.features.usage import ReportId, UsageReport, UsageSample
+
+_SAMPLES_PER_REPORT: Final = 50
+"""A report is one transaction of the catalogue, for which wakes and other changes wait."""
+
+
+class UsageOutbox:
+    """The samples of all primaries and replicas of one process, including those that have closed."""
+
+    def __init__(self) -> None:
+        self._open: deque[tuple[UsageSample, Callable[[], None]]] = deque()
+        self._unconfirmed: list[UsageReport] = []
+        self._last_id = ReportId()
+
+    def add(self, sample: UsageSample, end: Callable[[], None]) -> None:
+        """Add a sample that its meter changes until `end` is called. If there are too many, drop the oldest."""
+        if len(self._open) >= limits.UNSTORED_USAGE_SAMPLES:
+            dropped_end = self._open.popleft()[1]
+            if dropped_end != end:
+                dropped_end()
+        self._open.append((sample, end))
+
+    def reports(self, stored: ReportId) -> list[UsageReport]:
+        """Forget the reports up to `stored`, and return the others, followed by those of the open samples."""
+        if stored.source == self._last_id.source:
+            self._unconfirmed = [one for one in self._unconfirmed if one.id.number > stored.number]
+        while self._open and len(self._unconfirmed) * _SAMPLES_PER_REPORT < limits.UNSTORED_USAGE_SAMPLES:
+            taken = [self._open.popleft() for _ in range(min(len(self._open), _SAMPLES_PER_REPORT))]
+            for _, end in taken:
+                end()
+            self._last_id = ReportId(self._last_id.source or token_hex(8), self._last_id.number + 1)
+            self._unconfirmed.append(UsageReport(self._last_id, [sample for sample, _ in taken]))
+        return [*self._unconfirmed]

@@ -1,0 +1,1 @@
+"""Collects, stores and aggregates the usage of all databases (docs/internals/usage.md)."""

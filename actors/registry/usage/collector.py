@@ -1,0 +1,101 @@
+"""Moves usage from the actors to the catalogue: periodically, before it is read, and before an actor is stopped."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from raylite.actors.ports.actors import UsageReporter
+from raylite.actors.ports.cluster import Cluster
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.usage import store
+from raylite.actors.registry.usage.queries import build_statement
+from raylite.policies import limits
+from raylite.policies.errors import Error, Overloaded
+from raylite.policies.features.usage import HOUR_SECONDS, ReportId, UsageQuery, UsageRows
+from raylite.policies.lru import BoundedStringKeyCache
+
+_REMEMBERED_ACTORS: Final = 10_000
+_CONCURRENT_REPORT_WRITES: Final = 4
+_MAX_WAITING_READERS: Final = 64
+
+
+class UsageCollector:
+    """Collects and reads usage. A failed collection loses nothing, because an actor keeps unconfirmed reports."""
+
+    def __init__(
+        self,
+        databases: DatabaseEntryStore,
+        cluster: Cluster,
+        host_names: Callable[[], Iterable[str]],
+        clock_us: Callable[[], int],
+    ) -> None:
+        self._catalogue, self._awake_databases = databases.catalogue, databases.awake_databases
+        self._cluster, self._host_names, self._clock_us = cluster, host_names, clock_us
+        self._stored_by_actor: BoundedStringKeyCache[ReportId] = BoundedStringKeyCache(_REMEMBERED_ACTORS)
+        self._write_slots = asyncio.Semaphore(_CONCURRENT_REPORT_WRITES)
+        self._read_lock, self._reader_count = asyncio.Lock(), 0
+
+    async def run(self) -> None:
+        """Collect from all actors periodically, and prune once an hour, until cancelled."""
+        pruned_hour = 0
+        while True:
+            await asyncio.sleep(limits.USAGE_COLLECTION_SECONDS)
+            await self.collect()
+            if pruned_hour != (hour := self._current_hour()):
+                with suppress(Error):
+                    await store.prune(self._catalogue, hour)
+                    pruned_hour = hour
+
+    async def collect(self, database_ids: Sequence[str] | None = None) -> None:
+        """Collect from all hosts, and from the dedicated actors of these databases, by default of all."""
+        awake = self._awake_databases
+        entries = (awake.entries_by_name[name] for name in awake.databases_with_own_processes)
+        dedicated = [
+            actor
+            for entry in entries
+            if database_ids is None or entry.database_id in database_ids
+            for actor in entry.host_actor_by_primary_or_replica
+        ]
+        await asyncio.gather(*map(self._collect_from, (*self._host_names(), *dedicated)))
+
+    async def collect_last_reports(self, actor: str) -> None:
+        """Collect from an actor that is about to be killed, without delaying that for long."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limits.ACTOR_STATUS_TIMEOUT_SECONDS):
+                await self._collect_from(actor)
+
+    async def _collect_from(self, actor: str) -> None:
+        reporter = self._cluster.actor_proxy(
+            UsageReporter, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+        )
+        with suppress(Error):
+            for report in await reporter.usage_reports(self._stored_by_actor.get(actor, ReportId())):
+                async with self._write_slots:
+                    await store.store_report(self._catalogue, report, self._current_hour(), self._clock_us())
+                self._stored_by_actor.put(actor, report.id)
+
+    async def read(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
+        """Collect the current usage, and run queries that all concern the same databases.
+
+        Readers take turns, so that they cannot occupy the catalogue's read connections.
+        """
+        self._reader_count += 1
+        try:
+            if self._reader_count <= _MAX_WAITING_READERS:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(limits.USAGE_READ_SECONDS), self._read_lock:
+                        await self.collect(queries[0].database_ids)
+                        statements = [build_statement(one, self._current_hour()) for one in queries]
+                        return [
+                            await self._catalogue.run_statements(one, expect_read=True) for one in statements
+                        ]
+            advice = "Try again later, or ask for fewer databases or a shorter period."
+            raise Overloaded("the registry is too busy to report usage", self._reader_count, advice)
+        finally:
+            self._reader_count -= 1
+
+    def _current_hour(self) -> int:
+        return self._clock_us() // 1_000_000 // HOUR_SECONDS * HOUR_SECONDS

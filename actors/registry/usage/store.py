@@ -1,0 +1,129 @@
+"""Writes the catalogue's usage tables, and keeps them within their bounds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.policies import limits
+from raylite.policies.errors import ConstraintError
+from raylite.policies.features.usage import DAY_SECONDS, UsageReport, UsageRows, UsageSample
+from raylite.policies.query import Statement
+
+SUMMED_COLUMNS: Final = (
+    "requests",
+    "read_queries",
+    "write_queries",
+    "rows_read",
+    "rows_written",
+    "response_bytes",
+    "ms",
+)
+_HISTOGRAM_COLUMNS: Final = ("ms_histogram", "response_bytes_histogram")
+_NUMBER_COLUMNS: Final = ("first_size", "max_size", *SUMMED_COLUMNS)
+_COLUMNS: Final = ", ".join(("id", "region", "role", *_NUMBER_COLUMNS, *_HISTOGRAM_COLUMNS))
+_MERGE: Final = "ON CONFLICT DO UPDATE SET " + ", ".join(
+    (
+        "first_size = iif(first_size, first_size, excluded.first_size), max_size = max(max_size, excluded.max_size)",
+        *(f"{name} = {name} + excluded.{name}" for name in SUMMED_COLUMNS),
+        *(
+            f"""{name} = (SELECT json_group_object(key, total) FROM (SELECT key, sum(value) AS total FROM (
+              SELECT key, value FROM json_each({name}) UNION ALL SELECT key, value FROM json_each(excluded.{name})
+            ) GROUP BY key))"""
+            for name in _HISTOGRAM_COLUMNS
+        ),
+    )
+)
+_ADD_HOUR: Final = (
+    f"INSERT INTO usage_hours (hour, {_COLUMNS}) VALUES (?, ?{', ?' * _COLUMNS.count(',')}) {_MERGE}"
+)
+_MERGE_INTO_DAY: Final = (
+    f"INSERT INTO usage_hours (hour, {_COLUMNS}) SELECT ?1 - ?1 % {DAY_SECONDS}, {_COLUMNS} FROM usage_hours"
+    f" WHERE hour = ?1 {_MERGE}"
+)
+_CLAIM_REPORT: Final = """INSERT INTO usage_sources VALUES (?1, ?2, ?3)
+  ON CONFLICT DO UPDATE SET number = iif(?2 > number, ?2, NULL), hour = ?3"""
+"""Violates NOT NULL, and so rolls back the transaction, if the report has been stored before."""
+_ADD_STATEMENTS: Final = """INSERT INTO usage_statements
+  SELECT ?, ?, ?, ?, key, value ->> 'runs', value ->> 'ms', value ->> 'slowest_ms', value ->> 'rows_read',
+    value ->> 'rows_written', value ->> 'returned'
+  FROM json_each(?) WHERE TRUE
+  ON CONFLICT DO UPDATE SET runs = runs + excluded.runs, ms = ms + excluded.ms,
+    slowest_ms = max(slowest_ms, excluded.slowest_ms), rows_read = rows_read + excluded.rows_read,
+    rows_written = rows_written + excluded.rows_written, returned = returned + excluded.returned"""
+_OF_SAMPLE: Final = "FROM usage_statements WHERE hour = ?1 AND id = ?2 AND region = ?3 AND role = ?4"
+_TRIM_STATEMENTS: Final = (
+    f"DELETE {_OF_SAMPLE} AND sql IN (SELECT sql {_OF_SAMPLE} ORDER BY ms DESC LIMIT -1 OFFSET ?5)"
+)
+_SET_SIZE: Final = """INSERT INTO usage_sizes VALUES (?1, ?2, ?3, ?4)
+  ON CONFLICT DO UPDATE SET size = ?3, resized_us = ?4 WHERE ?4 >= resized_us"""
+
+
+async def store_report(catalogue: Catalogue, report: UsageReport, hour: int, now_us: int) -> None:
+    """Add a report to the tables, unless it is there already. Samples from a fast clock count as current."""
+    claim = Statement(_CLAIM_REPORT, (report.id.source, report.id.number, hour))
+    with suppress(ConstraintError):
+        await catalogue.run_statements(
+            claim, *(one for sample in report.samples for one in _statements_for(sample, hour, now_us))
+        )
+
+
+def _statements_for(sample: UsageSample, hour: int, now_us: int) -> Iterator[Statement]:
+    key = (min(sample.hour, hour), sample.database_id, sample.region, sample.role)
+    numbers = (getattr(sample, name) for name in _NUMBER_COLUMNS)
+    yield Statement(
+        _ADD_HOUR, (*key, *numbers, *(to_json(getattr(sample, name)) for name in _HISTOGRAM_COLUMNS))
+    )
+    if sample.statements:
+        yield Statement(_ADD_STATEMENTS, (*key, to_json(sample.statements)))
+        yield Statement(_TRIM_STATEMENTS, (*key, limits.USAGE_STATEMENTS_PER_HOUR))
+    if sample.resized_us:
+        yield Statement(
+            _SET_SIZE, (sample.database_id, key[0], sample.last_size, min(sample.resized_us, now_us))
+        )
+
+
+def to_json(value: object) -> str:
+    """Encode a parameter for SQLite's JSON functions."""
+    return msgspec.json.encode(value).decode()
+
+
+def oldest_kept_hour(hour: int) -> int:
+    """Return the first hour that is kept during `hour`. Days expire whole."""
+    return hour - hour % DAY_SECONDS - limits.USAGE_DAYS * DAY_SECONDS
+
+
+async def prune(catalogue: Catalogue, current_hour: int) -> None:
+    """Delete expired usage. In a full table, merge the oldest hours into days, or delete the cheapest statements.
+
+    Each transaction covers one hour, so that other changes of the catalogue do not wait long.
+    """
+    run, oldest = catalogue.run_statement, oldest_kept_hour(current_hour)
+    hours: UsageRows = await run(
+        "SELECT DISTINCT hour FROM usage_hours WHERE hour < ? ORDER BY hour", current_hour
+    )
+    for (hour,) in hours:
+        delete = Statement("DELETE FROM usage_hours WHERE hour = ?", (hour,))
+        if hour < oldest:
+            await catalogue.run_statements(delete)
+        elif not (await run("SELECT count(*) > ? FROM usage_hours", limits.USAGE_HOUR_ROWS))[0][0]:
+            break
+        elif hour % DAY_SECONDS:
+            await catalogue.run_statements(Statement(_MERGE_INTO_DAY, (hour,)), delete)
+
+    first_excess = "SELECT ms FROM usage_statements WHERE hour >= ? ORDER BY ms DESC LIMIT 1 OFFSET ?"
+    ((cheap_ms,),) = await run(first_excess, oldest, limits.USAGE_STATEMENT_ROWS) or [(-1,)]
+    unwanted = "FROM usage_statements WHERE (hour < ? OR ms <= ?)"
+    for (hour,) in await run(f"SELECT DISTINCT hour {unwanted} AND hour < ?", oldest, cheap_ms, current_hour):
+        await run(f"DELETE {unwanted} AND hour = ?", oldest, cheap_ms, hour)
+
+    await run("DELETE FROM usage_sources WHERE hour < ?", oldest)
+    await run(
+        "DELETE FROM usage_sizes WHERE resized_us < ? AND id NOT IN (SELECT id FROM databases)"
+        " AND id NOT IN (SELECT id FROM deleted)",
+        oldest * 1_000_000,
+    )

@@ -1,0 +1,1 @@
+"""Reports the usage of databases to clients."""
