@@ -35,6 +35,7 @@ from raylite.router.cli.commands.simulate import simulate
 from raylite.router.cli.commands.tail import tail
 from raylite.router.cli.commands.time_travel import backup, fork, restore, time_travel, verify
 from raylite.router.cli.commands.transfer import export, import_file_command
+from raylite.router.cli.commands.usage import usage
 from raylite.router.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
 from raylite.router.cli.printing import output
 
@@ -57,7 +58,7 @@ COMMANDS_BY_HELP_HEADING: Final = {
     ),
     "Import and export": (import_file_command, export),
     "Time travel and backups": (time_travel, fork, backup, restore, verify, cold),
-    "Monitoring": (status, top, ui, logs, queries, cancel, insights),
+    "Monitoring": (status, top, ui, logs, queries, cancel, insights, usage),
     "Repair": (recover, resolve, replace_follower, rebalance, drain),
     "HTTP API and agents": (serve, token, mcp),
     "Development": (simulate,),
