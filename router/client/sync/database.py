@@ -618,7 +618,7 @@ class Database(DatabaseOrSession):
         """Load a file, a data frame or Arrow data into a table in one transaction. If any row fails, nothing is loaded.
 
         The table is created if it does not exist. Otherwise the rows are appended, and columns are matched by name.
-        This method needs raylite's `files` extra. See docs/guides/loading.md for how values are converted.
+        This method needs raylite's `files` extra. See docs/reference/files.md for how values are converted.
 
         Args:
             table: The table's name.
@@ -750,7 +750,7 @@ class Database(DatabaseOrSession):
         """Move the primary to another region, together with the followers if the durability is `"region"`.
 
         raylite copies first and then switches. Queries wait during the switch, and sessions and bookmarks stay valid.
-        The call returns when the move is finished. See [Data location](../guides/data-location.md).
+        The call returns when the move is finished. See [Data location](../reference/data-location.md).
 
         Args:
             region: A region that has a node.
