@@ -1,0 +1,84 @@
+"""Usage is exact after planned events, and a crash loses only what was not collected."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from tests.simulation.system.helpers import insert_many, rows, until, used
+from tests.simulation.system.workload import prepared
+
+from raylite.policies import limits
+from raylite.policies.config import Config
+from raylite.policies.system import REGISTRY_ACTOR_NAME
+
+PRIMARY = "primary:shop"
+pytestmark = pytest.mark.parametrize("placement", ["dedicated", "shared"])
+
+
+async def inserts(database):
+    return (await database.usage()).total.write_queries - 2  # `prepared` creates two tables
+
+
+@pytest.mark.parametrize("event", ["hibernation", "move", "placement", "undelete", "drain"])
+def test_planned_event_loses_nothing(event, placement):
+    async def use(system, driver):
+        call, database = (
+            partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0),
+            await prepared(driver, "shop"),
+        )
+        await insert_many(database, range(5))
+        actor, first = system.find(PRIMARY)
+        match event:
+            case "move":
+                await database.move("weur")
+            case "placement":
+                await database.set_placement("shared" if placement == "dedicated" else "dedicated")
+            case "undelete":
+                await call("delete", "shop")
+                await call("undelete", "shop")
+                database = await driver.connect("shop")
+            case "drain":
+                await call("start_node_drain", actor.node.name)
+                await asyncio.sleep(30)
+        await until(lambda: system.service(PRIMARY) is not first)
+        assert await inserts(database) == 5
+        assert (await database.info()).asleep == (event == "hibernation")
+        await insert_many(database, range(5, 8))
+        assert await inserts(database) == 8
+
+    used(use, config=Config(placement=placement), rest_seconds=5.0 * (event == "hibernation"))
+
+
+def test_crashes_count_nothing_twice_and_lose_only_the_last_interval(placement):
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        await insert_many(database, range(5))
+        assert await inserts(database) == 5
+        await insert_many(database, range(5, 8))
+        system.kill(REGISTRY_ACTOR_NAME)  # before it has confirmed the first report
+        await asyncio.sleep(limits.USAGE_COLLECTION_SECONDS + 15)
+        await insert_many(database, [8])
+        system.kill(system.find(PRIMARY)[0].name)
+        assert len(await rows(database)) == 9
+        assert await inserts(database) == 8
+
+    used(use, config=Config(placement=placement))
+
+
+def test_reads_count_where_they_were_served_and_idleness_writes_nothing(placement):
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        session, served = (await driver.connect("shop", "weur")).with_session(), []
+        for _ in range(20):
+            served.append((await session.execute("SELECT 1")).meta.served_by)
+            await asyncio.sleep(0.5)
+        hours = [
+            one for one in (await database.usage()).hours if (one.region, one.role) == ("weur", "replica")
+        ]
+        assert sum(one.counts.read_queries for one in hours) == served.count("replica:shop:weur") > 0
+        catalogue = system.service(REGISTRY_ACTOR_NAME).catalogue_primary
+        before = catalogue.position
+        await asyncio.sleep(2 * limits.USAGE_COLLECTION_SECONDS)
+        assert catalogue.position == before
+
+    used(use, config=Config(placement=placement))

@@ -1,0 +1,109 @@
+"""The bounds of usage, in an actor's memory and in the catalogue."""
+
+import asyncio
+from itertools import count
+
+import pytest
+from tests.unit.catalogue_database import CatalogueDatabase
+
+from raylite.actors.features.usage import meter
+from raylite.actors.features.usage.outbox import UsageOutbox
+from raylite.actors.registry.usage.queries import build_statement
+from raylite.actors.registry.usage.store import prune, store_report
+from raylite.policies import limits
+from raylite.policies.features.usage import Junction, ReportId, UsageQuery, UsageReport, UsageSample
+from raylite.policies.query import Rows, Statement, StatementMeta
+from raylite.policies.status import StatementTotals
+
+HOUR, DAY = 3600, 86400
+NOW = 100 * DAY + 5 * HOUR
+numbers = count(1)
+
+
+@pytest.fixture
+def catalogue(tmp_path):
+    database = CatalogueDatabase(tmp_path / "catalogue")
+    asyncio.run(database.catalogue.migrate())
+    yield database.catalogue
+    database.engine.close()
+
+
+def store(catalogue, hour, number=None, **ms_by_sql):
+    statements = {sql: StatementTotals(1, ms) for sql, ms in ms_by_sql.items()}
+    sample = UsageSample(
+        "id", hour, "enam", "primary", requests=1, ms_histogram={4: 1}, statements=statements
+    )
+    asyncio.run(
+        store_report(catalogue, UsageReport(ReportId("source", number or next(numbers)), [sample]), NOW, 0)
+    )
+
+
+def read(catalogue, dataset, *columns):
+    return asyncio.run(
+        catalogue.run_statements(build_statement(UsageQuery(dataset, None, Junction(), columns), NOW))
+    )
+
+
+def test_repeated_and_delayed_reports_are_stored_once(catalogue):
+    for number in (1, 1, 2, 1, 2):
+        store(catalogue, NOW, number)
+    assert read(catalogue, "hours", "requests") == [(2,)]
+
+
+def test_usage_expires_after_31_days_and_cannot_be_in_the_future(catalogue):
+    for hour in (69 * DAY - HOUR, 69 * DAY, 900 * DAY):
+        store(catalogue, hour, a=1)
+    asyncio.run(prune(catalogue, NOW))
+    for table in ("usage_hours", "usage_statements"):
+        assert asyncio.run(catalogue.run_statement(f"SELECT hour FROM {table}")) == [(69 * DAY,), (NOW,)]
+
+
+def test_full_table_merges_the_oldest_hours_and_keeps_the_totals(catalogue, monkeypatch):
+    monkeypatch.setattr(limits, "USAGE_HOUR_ROWS", 4)
+    for day in (98, 99):
+        for hour in (1, 2, 3):
+            store(catalogue, day * DAY + hour * HOUR)
+    asyncio.run(prune(catalogue, NOW))
+    assert read(catalogue, "hours", "hour", "requests", "ms_P50") == [
+        (98 * DAY, 3, 2),
+        *((99 * DAY + hour * HOUR, 1, 2) for hour in (1, 2, 3)),
+    ]
+
+
+def test_costliest_statements_are_kept(catalogue, monkeypatch):
+    monkeypatch.setattr(limits, "USAGE_STATEMENTS_PER_HOUR", 2)
+    monkeypatch.setattr(limits, "USAGE_STATEMENT_ROWS", 2)
+    store(catalogue, NOW - DAY, a=5, b=3)
+    store(catalogue, NOW - DAY, b=3, c=4)
+    store(catalogue, NOW - HOUR, d=9)
+    assert read(catalogue, "statements", "sql", "ms") == [("a", 5), ("b", 6), ("d", 9)]
+    asyncio.run(prune(catalogue, NOW))
+    assert read(catalogue, "statements", "sql") == [("b",), ("d",)]
+
+
+def run(counter, sql="SELECT 1", ms=1.0):
+    counter.record_request([Statement(sql)], [Rows((), [], StatementMeta(ms, 0, 0, False, 0, 3, 0))], ms)
+
+
+def test_meter_keeps_the_totals_and_the_costliest_of_many_statements():
+    counter = meter.UsageMeter(outbox := UsageOutbox(), "id", "enam", "primary")
+    for number in range(1000):
+        run(counter, f"SELECT costly + {number}", 5.0)
+        run(counter, f"SELECT c{number}")
+    (sample,) = outbox.reports(ReportId())[0].samples
+    assert (sample.read_queries, sample.rows_read) == (2000, 6000)
+    assert sample.statements["SELECT costly + ?"] == StatementTotals(1000, 5000.0, 5.0, 3000)
+    assert len(sample.statements) <= 2 * limits.USAGE_STATEMENTS_PER_HOUR
+
+
+def test_outbox_keeps_the_newest_hours_until_they_are_confirmed(monkeypatch):
+    monkeypatch.setattr(limits, "UNSTORED_USAGE_SAMPLES", 2)
+    counter = meter.UsageMeter(outbox := UsageOutbox(), "id", "enam", "primary")
+    for now in (10, HOUR, 2 * HOUR - 1, 2 * HOUR):
+        for clock in ("boottime", "wall_seconds"):
+            monkeypatch.setattr(meter, clock, lambda now=now: now)
+        run(counter)
+    (report,) = outbox.reports(ReportId())
+    assert [(one.hour, one.requests) for one in report.samples] == [(HOUR, 2), (2 * HOUR, 1)]
+    assert outbox.reports(ReportId("an earlier process", 9)) == [report]
+    assert outbox.reports(report.id) == []
