@@ -320,8 +320,14 @@ GATEWAY_DRAIN_SECONDS = 35.0
 """Time that a caller waits for a gateway to drain. It exceeds the time that the gateway's requests have."""
 MAX_GRAPHQL_BODY_BYTES = 64 << 10
 """Maximum size of the body of a GraphQL request."""
-MAX_GATEWAY_STATS_ENTRIES = 4096
-"""Maximum number of entries in a gateway's query statistics. An entry covers one database, hour and statement."""
+GRAPHQL_TOKENS = 2000
+"""Maximum number of names, values and punctuation marks in a GraphQL query."""
+GRAPHQL_DATASETS = 10
+"""Maximum number of datasets that one GraphQL request selects."""
+GRAPHQL_GROUPS = 10_000
+"""Maximum `limit` of a GraphQL dataset."""
+GRAPHQL_RESPONSE_FIELDS = 200_000
+"""Maximum number of fields in a GraphQL response."""
 HTTP_PAGE = 1000
 """Default page size when listing databases."""
 HTTP_PAGE_MOST = 10_000

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Sequence
 
 from raylite.actors.ports.listing import fetch_database_page
 from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.policies.features.usage import UsageQuery, UsageRows
 from raylite.policies.placement.location import (
     ANYWHERE,
     LocationRequest,
@@ -125,6 +127,10 @@ class GatewayDatabaseManager:
             return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).replicate(
                 known.name, replication, known.database_id
             )
+
+    async def read_usage(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
+        """Return the rows of each query of the databases' usage."""
+        return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).read_usage(queries)
 
     async def delete(self, name: str) -> None:
         """Delete a database. See `DatabaseManager.delete`."""

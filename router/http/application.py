@@ -17,6 +17,7 @@ from starlette.responses import Response
 from starlette.routing import Match, Route
 from starlette.types import Receive, Scope, Send
 
+from raylite.router.http.analytics.routes import GraphqlRoutes
 from raylite.router.http.binding import D1BindingRoutes
 from raylite.router.http.database_routes import DatabaseRoutes
 from raylite.router.http.endpoints import EndpointRegistry
@@ -24,13 +25,11 @@ from raylite.router.http.envelope import error_response
 from raylite.router.http.event_stream import OpenEventStreams
 from raylite.router.http.events import EventStreamRoutes
 from raylite.router.http.exports import ExportRoutes
-from raylite.router.http.graphql import GraphqlRoutes
 from raylite.router.http.guard import EndpointGuard
 from raylite.router.http.imports import ImportRoutes
 from raylite.router.http.operations import OperationRoutes
 from raylite.router.http.ports import Authorizer, DatabaseFinder, DatabaseManager
 from raylite.router.http.queries import QueryRoutes
-from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.time_travel import TimeTravelRoutes
 from raylite.router.http.transfers import ImportExportDirectory
 
@@ -96,8 +95,7 @@ def application(
         is_stopping: Ends event streams early once it returns true. A server waits for open responses before
             it ends the lifespan.
     """
-    stats = QueryStats()
-    rest = RestApi(databases, authorizer, management, stats, spool, is_stopping)
+    rest = RestApi(databases, authorizer, management, spool, is_stopping)
 
     @asynccontextmanager
     async def lifespan(_: FastAPI) -> AsyncGenerator[None]:
@@ -110,7 +108,7 @@ def application(
         title="raylite", description=_OPENAPI_DESCRIPTION, docs_url=None, redoc_url=None, lifespan=lifespan
     )
     app.include_router(rest.router)
-    app.add_fast_routes(D1BindingRoutes(databases, authorizer, stats).routes())
+    app.add_fast_routes(D1BindingRoutes(databases, authorizer).routes())
     app.add_exception_handler(HTTPException, _unmatched_route_response)
     return app
 
@@ -128,7 +126,6 @@ class RestApi:
         databases: DatabaseFinder,
         authorizer: Authorizer,
         management: DatabaseManager,
-        stats: QueryStats,
         spool_dir: Path,
         is_stopping: Callable[[], bool],
     ) -> None:
@@ -138,14 +135,14 @@ class RestApi:
         self._import_routes = ImportRoutes(management, guard, self._import_export_directory)
         endpoints = EndpointRegistry(guard)
         DatabaseRoutes(management).register(endpoints)
-        QueryRoutes(databases, authorizer, stats).register(endpoints)
+        QueryRoutes(databases, authorizer).register(endpoints)
         streams = OpenEventStreams(lambda: self._is_closed or is_stopping())
-        EventStreamRoutes(databases, authorizer, stats, streams).register(endpoints)
+        EventStreamRoutes(databases, authorizer, streams).register(endpoints)
         TimeTravelRoutes(management).register(endpoints)
         OperationRoutes(management, guard).register(endpoints)
         self._export_routes.register(endpoints)
         self._import_routes.register(endpoints)
-        GraphqlRoutes(management, guard, stats).register(endpoints)
+        GraphqlRoutes(management, guard, authorizer).register(endpoints)
         self.router: APIRouter = endpoints.router
 
     async def close(self) -> None:

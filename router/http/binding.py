@@ -24,7 +24,6 @@ from starlette.types import Scope as Connection
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
 from raylite.router.http.error_text import InvalidQueryRequest, query_error_text
 from raylite.router.http.ports import Authorizer, DatabaseFinder, TargetDatabase, authorize_query
-from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     RejectedRequest,
     cancel_on_disconnect,
@@ -68,8 +67,8 @@ class D1BindingRequest(msgspec.Struct, frozen=True):
 class D1BindingRoutes:
     """An ASGI application with the routes that a Cloudflare Worker's D1 database binding calls."""
 
-    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats) -> None:
-        self._database_finder, self._authorizer, self._query_stats = databases, authorizer, stats
+    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer) -> None:
+        self._database_finder, self._authorizer = databases, authorizer
 
     def routes(self) -> list[Route]:
         """Return the routes, each of which has this object as its handler."""
@@ -133,8 +132,6 @@ class D1BindingRoutes:
             return _json_response(
                 d1_error_response_body(query_error_text(error)), token=request_session.bookmark
             )
-        statements = [statement for group in groups for statement in group.statements]
-        self._query_stats.record_executed_statements(target.database_id, statements, asked.answer.results)
         token = request_session.bookmark
 
         def answer() -> Response:

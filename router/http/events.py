@@ -38,7 +38,6 @@ from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import AccountIdParameter, DatabaseNameOrIdParameter, Sql
 from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query
 from raylite.router.http.queries import BOOKMARK_HEADER
-from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     RejectedRequest,
     normalize_database_name_or_id,
@@ -91,15 +90,8 @@ _ENCODING_OVERHEAD_BYTES_PER_CHANGE: Final = 1000
 class EventStreamRoutes:
     """The routes of live queries and of the change feed."""
 
-    def __init__(
-        self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats, streams: OpenEventStreams
-    ) -> None:
-        self._database_finder, self._authorizer, self._query_stats, self._open_event_streams = (
-            databases,
-            authorizer,
-            stats,
-            streams,
-        )
+    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, streams: OpenEventStreams) -> None:
+        self._database_finder, self._authorizer, self._open_event_streams = databases, authorizer, streams
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `watch` and `changes` endpoints."""
@@ -216,9 +208,6 @@ class EventStreamRoutes:
             if asked is None:
                 yield b""
                 continue
-            self._query_stats.record_executed_statements(
-                poller.session.database_id, groups[0].statements, asked.answer.results
-            )
             encoded, asked = (
                 await run_in_thread_if_large(
                     partial(_encode_live_query_event, poller, asked, groups), estimate_response_bytes(asked)

@@ -267,11 +267,11 @@ class ImportState(BaseModel):
 
 
 class GraphqlBody(BaseModel):
-    """A GraphQL query from `wrangler d1 info` or `wrangler d1 insights`."""
+    """A GraphQL query of the analytics datasets."""
 
     query: str
     operationName: str | None = None
-    variables: dict[str, Any] = {}
+    variables: dict[str, Any] | None = None
 
 
 class GraphqlAnswer(BaseModel):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
 from typing import Final, Protocol, TypeVar
 
@@ -12,6 +12,7 @@ import msgspec
 from starlette.requests import Request
 
 from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.policies.features.usage import UsageQuery, UsageRows
 from raylite.policies.placement.location import (
     ANYWHERE,
     LocationRequest,
@@ -208,6 +209,10 @@ class DatabaseManager(Protocol):
 
         Raises the errors of `lookup`, or `OutcomeUnknown` if the change may or may not have been applied.
         """
+        ...
+
+    async def read_usage(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
+        """Return the rows of each query of the databases' usage."""
         ...
 
     async def delete(self, name: str) -> None:

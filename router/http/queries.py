@@ -25,7 +25,6 @@ from raylite.router.http.models import (
     Sql,
 )
 from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query
-from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     cancel_on_disconnect,
     normalize_database_name_or_id,
@@ -55,8 +54,8 @@ SessionBookmarkHeader = Annotated[
 class QueryRoutes:
     """The `query` and `raw` endpoints."""
 
-    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, stats: QueryStats) -> None:
-        self._database_finder, self._authorizer, self._query_stats = databases, authorizer, stats
+    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer) -> None:
+        self._database_finder, self._authorizer = databases, authorizer
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `query` and `raw` endpoints."""
@@ -115,8 +114,6 @@ class QueryRoutes:
             )
         except Error as error:
             return error_response(error, _bookmark_headers(request_session))
-        statements = [one.statements[0] for one in groups]
-        self._query_stats.record_executed_statements(target.database_id, statements, asked.answer.results)
         headers = _bookmark_headers(request_session)
         return await run_in_thread_if_large(
             lambda: success_response(format_d1_results(asked, groups, results_format), headers),

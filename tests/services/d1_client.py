@@ -51,6 +51,9 @@ class LocalDatabases:
     def jurisdiction_of(self, entry):
         return ""
 
+    async def read_usage(self, queries):
+        return [[] for _ in queries]
+
     def check_may_spool(self, entry):
         assert not entry.allowed_regions
 

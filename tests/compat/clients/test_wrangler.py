@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from tests.compat.clients.conftest import MODULES, NODE, Gateways
 
+import raylite
 from raylite.policies.bookmark import Bookmark
 
 ACCOUNT = "0" * 32
@@ -125,6 +126,18 @@ def test_sql_is_executed_exported_and_taken_back(wrangler: Wrangler) -> None:
     assert "SELECT count(*) AS n FROM notes" in str(insights)
     everywhere = wrangler.told(object, "insights", "--limit", "100")
     assert "SELECT count(*) AS n FROM notes" in str(everywhere)
+
+
+def test_info_and_insights_show_queries_from_python(wrangler):
+    db = raylite.connect("metered", create=True, placement="shared")
+    db.batch(["CREATE TABLE t (n)", "INSERT INTO t VALUES (1), (2)"])
+    for _ in range(7):
+        db.execute("SELECT n FROM t")
+    (top,) = wrangler.told(list, "insights", "metered", "--limit", "1", "--sort-by", "count")
+    assert (top["query"], top["numberOfTimesRun"], top["totalRowsRead"]) == ("SELECT n FROM t", 7, 14)
+    info, total = wrangler.told(dict, "info", "metered"), db.usage().total
+    assert info["write_queries_24h"] == total.write_queries == 2
+    assert info["read_queries_24h"] == total.read_queries >= 7  # `info` itself counts the tables
 
 
 def test_migrations(wrangler: Wrangler) -> None:

@@ -33,7 +33,10 @@ READS = {
     ("GET", f"{SHOP}/status"), ("GET", f"{SHOP}/time_travel/span"), ("GET", f"{SHOP}/usage"),
 }  # fmt: skip
 HOURS = {"datetimeHour_geq": "2026-01-01T00:00:00Z", "datetimeHour_leq": "2026-01-02T00:00:00Z"}
-BODY = {"query": "d1QueriesAdaptiveGroups", "variables": {"filter": {"AND": [{"databaseId": UUID, **HOURS}]}}}
+BODY = {
+    "query": "{ viewer { accounts { d1QueriesAdaptiveGroups(filter: $filter) { count } } } }",
+    "variables": {"filter": {"AND": [{"databaseId": UUID, **HOURS}]}},
+}
 DEEP = b"[" * 500 + b"]" * 500
 
 

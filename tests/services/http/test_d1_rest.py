@@ -156,37 +156,6 @@ def test_a_database_is_made_what_it_was_and_that_is_undone(tmp_path: Path) -> No
     served(tmp_path, case, kind=ColdSystem)
 
 
-def test_what_has_run_is_counted_by_text_and_by_hour(tmp_path: Path) -> None:
-    between = {"datetimeHour_geq": "2020-01-01T00:00:00Z", "datetimeHour_leq": "2099-01-01T00:00:00Z"}
-    variables = {"filter": {"AND": [{"databaseId": UUID, **between}]}}
-
-    async def asked(client: Client, text: str) -> Any:
-        sent = {"query": text, "variables": variables}
-        found = await client.post("/client/v4/graphql", sent, content_type=JSON)
-        assert found.content["errors"] is None, found
-        (groups,) = found.content["data"]["viewer"]["accounts"][0].values()
-        return groups
-
-    async def case(client: Client) -> None:
-        write, read = "INSERT INTO t VALUES (1), (2)", "SELECT a FROM t"
-        for sql in ("CREATE TABLE t (a)", write, read, read, read):
-            await query(client, sql)
-        text = "d1QueriesAdaptiveGroups(limit: 2, orderBy: [count_DESC])"
-        groups = await asked(client, text)
-        assert (groups[0]["dimensions"]["query"], groups[0]["count"]) == (read, 3)
-        assert len(groups) == 2
-        assert groups[0]["sum"]["rowsReturned"] == 6
-        assert groups[0]["avg"]["rowsReturned"] == 2
-        assert groups[0]["dimensions"]["databaseId"] == UUID
-        del variables["filter"]["AND"][0]["databaseId"]  # as `insights` without a name
-        assert await asked(client, text) == groups
-        hours = [one["sum"] for one in await asked(client, "d1AnalyticsAdaptiveGroups(limit: 9)")]
-        for name, least in {"readQueries": 3, "writeQueries": 2, "rowsWritten": 2}.items():
-            assert sum(one[name] for one in hours) >= least
-
-    served(tmp_path, case)
-
-
 def test_what_cannot_be_understood_is_refused_in_the_envelope(tmp_path: Path) -> None:
     async def case(client: Client) -> None:
         bodies = (
