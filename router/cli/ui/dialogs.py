@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from nicegui import ui
 
 from raylite.policies.errors import Error
 from raylite.policies.query import Value
-from raylite.router.cli.ui.parts import INPUT_FIELD_STYLE_PROPS, show_error_messages
+from raylite.router.cli.ui.administration import create_database
+from raylite.router.cli.ui.parts import INPUT_FIELD_STYLE_PROPS, add_heading, show_error_messages
 from raylite.router.cli.ui.table_sql import Table
 from raylite.router.cli.ui.values import CELL_INPUT_HINT, parse_cell_input
 
@@ -39,37 +40,67 @@ async def ask_for_new_row_and_insert(table: Table, insert: Callable[[dict[str, V
     After an error, the dialog stays open with its values.
     """
 
-    async def submit() -> None:
-        if not button.enabled:  # a double click
-            return
-        button.enabled = False
-        values = {
-            one.name: parse_cell_input(field.value, is_text=one.has_text_affinity)
-            for one, field in fields
-            if field.value
-        }
-        try:
-            dialog.submit(await asyncio.to_thread(insert, values))
-        except Error as error:
-            show_error_messages(problems, [str(error)])
-            button.enabled = True
+    def insert_row() -> int:
+        return insert(
+            {
+                one.name: parse_cell_input(field.value, is_text=one.has_text_affinity)
+                for one, field in fields
+                if field.value
+            }
+        )
 
     with ui.dialog().props("no-backdrop-dismiss") as dialog, ui.card().classes("w-[32rem] gap-2 flex-nowrap"):
-        ui.label(f"Add a row to {table.name}").classes("text-lg")
-        ui.label(f"An empty field gets the column's default. {CELL_INPUT_HINT}").classes("text-xs opacity-70")
+        add_heading(f"Add a row to {table.name}").classes("shrink-0")
+        ui.label(f"An empty field gets the column's default. {CELL_INPUT_HINT}").classes("muted text-xs")
         fields = [
             (one, ui.input(f"{one.name} {one.type}".strip(), placeholder=one.default))
             for one in table.columns
             if not one.is_generated
         ]
         for _, field in fields:
-            field.props(f"{INPUT_FIELD_STYLE_PROPS} stack-label").classes("w-full").on(
-                "keydown.enter", submit
-            )
-        problems = ui.column().classes("w-full empty:hidden")
-        button = _add_cancel_and_submit_buttons(dialog, "Add", submit)
+            field.props(f"{INPUT_FIELD_STYLE_PROPS} stack-label").classes("w-full")
+        _add_form_submission(dialog, "Add", insert_row, [field for _, field in fields])
     changes = await _await_answer(dialog)
     return changes if isinstance(changes, int) else None
+
+
+async def ask_for_database_and_create(regions: Sequence[str]) -> str:
+    """Ask the user for the settings of a new database, and create it. Return its name, or "" on cancel."""
+
+    def create() -> str:
+        return create_database(
+            (name.value or "").strip(), region.value, replicated=bool(replicated.value)
+        ).name
+
+    with ui.dialog().props("no-backdrop-dismiss") as dialog, ui.card().classes("w-96 gap-3 flex-nowrap"):
+        add_heading("Create a database")
+        name = ui.input("Name").props(f"{INPUT_FIELD_STYLE_PROPS} autofocus").classes("w-full")
+        region = ui.select({"": "Nearest", **{one: one for one in regions}}, label="Primary region", value="")
+        region.props(INPUT_FIELD_STYLE_PROPS).classes("w-full")
+        replicated = ui.switch("Read replication", value=True)
+        _add_form_submission(dialog, "Create", create, [name])
+    return str(await _await_answer(dialog) or "")
+
+
+def _add_form_submission(
+    dialog: ui.dialog, verb: str, work: Callable[[], object], fields: Sequence[ui.input]
+) -> None:
+    """Add the buttons of a form. The result of `work` closes the dialog, and an error appears inside it."""
+
+    async def submit() -> None:
+        if not button.enabled:  # a double click
+            return
+        button.props("loading").disable()
+        try:
+            dialog.submit(await asyncio.to_thread(work))
+        except Error as error:
+            show_error_messages(problems, [str(error)])
+            button.props(remove="loading").enable()
+
+    problems = ui.column().classes("w-full empty:hidden")
+    button = _add_cancel_and_submit_buttons(dialog, verb, submit)
+    for field in fields:
+        field.on("keydown.enter", submit)
 
 
 def _add_cancel_and_submit_buttons(

@@ -10,24 +10,25 @@ from functools import partial
 
 from nicegui import ui
 
+from raylite.router.cli.ui.location import Condition
 from raylite.router.cli.ui.parts import INPUT_FIELD_STYLE_PROPS, add_toolbar, add_toolbar_button
 from raylite.router.cli.ui.table_sql import SQL_TEMPLATE_BY_FILTER_OPERATOR, Column, RowFilter
 
 
 class FilterBar:
-    """The toolbar that edits a table's row filters. It calls `on_change` after each change.
+    """The toolbar that edits a table's row filters. It passes each change to `on_change`, which must call `show`.
 
     Attributes:
         active_filters: The filters. A row must match all of them.
     """
 
-    def __init__(self, on_change: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, on_change: Callable[[tuple[Condition, ...]], Awaitable[None]]) -> None:
         self._on_change = on_change
-        self._columns: dict[str, Column] = {}
+        self._conditions: tuple[Condition, ...] = ()
         self.active_filters: tuple[RowFilter, ...] = ()
-        with add_toolbar():
+        with add_toolbar() as self._form:
             self._column_dropdown = (
-                ui.select([], label="Column").props(INPUT_FIELD_STYLE_PROPS).classes("w-48")
+                ui.select([], label="Column").props(INPUT_FIELD_STYLE_PROPS).classes("w-44")
             )
             self._operator_dropdown = (
                 ui.select([*SQL_TEMPLATE_BY_FILTER_OPERATOR], label="Operator", value="=")
@@ -37,40 +38,41 @@ class FilterBar:
             self._value_input = (
                 ui.input("Value")
                 .props(INPUT_FIELD_STYLE_PROPS)
-                .classes("w-56")
+                .classes("w-44")
                 .on("keydown.enter", self._add_filter)
             )
             self._value_input.bind_enabled_from(
                 self._operator_dropdown, "value", lambda name: "?" in SQL_TEMPLATE_BY_FILTER_OPERATOR[name]
             )
             add_toolbar_button("Add filter", "filter_alt", self._add_filter)
-            self._filter_chips = ui.row().classes("gap-0")
+        self._form.visible = False
+        self._filter_chips = ui.row().classes("gap-0 empty:hidden")
 
-    def reset(self, columns: Sequence[Column]) -> None:
-        """Set the columns that can be filtered, and remove all filters without calling `on_change`."""
-        self._columns = {one.name: one for one in columns}
-        self._column_dropdown.set_options([*self._columns], value=next(iter(self._columns), None))
-        self._set_filters(())
+    def toggle_form(self) -> None:
+        """Show or hide the fields for a new filter."""
+        self._form.visible = not self._form.visible
 
-    async def _add_filter(self) -> None:
-        if self._column_dropdown.value in self._columns:
-            added = RowFilter(
-                self._columns[self._column_dropdown.value],
-                self._operator_dropdown.value,
-                self._value_input.value or "",
-            )
-            self._set_filters((*self.active_filters, added))
-            self._value_input.value = ""
-            await self._on_change()
-
-    async def _remove_filter(self, removed: RowFilter) -> None:
-        self._set_filters([one for one in self.active_filters if one != removed])
-        await self._on_change()
-
-    def _set_filters(self, filters: Sequence[RowFilter]) -> None:
-        self.active_filters = tuple(dict.fromkeys(filters))
+    def show(self, columns: Sequence[Column], conditions: tuple[Condition, ...]) -> None:
+        """Set the columns that can be filtered, and the active filters."""
+        by_name, chosen = {one.name: one for one in columns}, self._column_dropdown.value
+        self._column_dropdown.set_options(
+            [*by_name], value=chosen if chosen in by_name else next(iter(by_name), None)
+        )
+        self._conditions = conditions
+        # A filter on an unknown column stays, so that SQLite reports it instead of returning every row.
+        self.active_filters = tuple(
+            RowFilter(by_name.get(name, Column(name)), operator, value)
+            for name, operator, value in conditions
+        )
         self._filter_chips.clear()
         with self._filter_chips:
-            for one in self.active_filters:
-                chip = ui.chip(str(one), removable=True, on_value_change=partial(self._remove_filter, one))
+            for condition, one in zip(conditions, self.active_filters, strict=True):
+                others = tuple(other for other in conditions if other != condition)
+                chip = ui.chip(str(one), removable=True, on_value_change=partial(self._on_change, others))
                 chip.props("outline").classes("max-w-xs")
+
+    async def _add_filter(self) -> None:
+        if (column := self._column_dropdown.value) is not None:
+            added = Condition(column, self._operator_dropdown.value, self._value_input.value or "")
+            self._value_input.value, self._form.visible = "", False
+            await self._on_change(tuple(dict.fromkeys((*self._conditions, added))))

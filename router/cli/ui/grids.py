@@ -11,18 +11,12 @@ from typing import Any, Final
 from nicegui import ui
 
 from raylite.policies.query import Value
+from raylite.router.cli.ui.constraints import ForeignKey
+from raylite.router.cli.ui.parts import LOADING_TEXT
 from raylite.router.cli.ui.table_sql import Column, SortOrder
 from raylite.router.cli.ui.values import format_value_for_editing, format_value_for_grid, value_type_name
 
 ROWS_PER_PAGE: Final = 100
-GRID_CSS: Final = """
-.nicegui-aggrid { position: relative }
-.nicegui-aggrid .ag-root-wrapper { position: absolute; inset: 0 }
-.ag-cell.cell-null, .ag-cell.cell-blob { color: #888; font-style: italic }
-.ag-cell.cell-number { text-align: right; font-variant-numeric: tabular-nums }
-.ag-cell.cell-text { white-space: pre }
-.ag-cell.cell-wrapped { line-height: 20px; padding-block: 4px; word-break: normal; overflow-wrap: anywhere }
-"""
 _CURRENT_CELL_JS_EXPRESSION: Final = "p.data.cells[p.colDef.colId]"
 _AG_GRID_SQLITE_COLUMN_OPTIONS: Final = {
     ":comparator": "() => 0",  # the rows arrive in order
@@ -39,6 +33,14 @@ _AG_GRID_SQLITE_COLUMN_OPTIONS: Final = {
         : {{component: 'agTextCellEditor'}}""",
     ":suppressKeyboardEvent": "p => !p.editing && ['Delete', 'Backspace'].includes(p.event.key)",
 }
+# Only the arrow is a link, so that a double click on the value still edits it.
+_FOREIGN_KEY_CELL_JS: Final = """p => {
+    const {text, kind, links} = p.data.cells[p.colDef.colId], cell = document.createElement('span');
+    const arrows = links.map(({href, title}) => Object.assign(document.createElement('a'),
+        {href, title, ariaLabel: title, className: 'reference material-icons', textContent: 'arrow_forward'}));
+    cell.append(...(kind === 'number' ? [text, ...arrows] : [...arrows, text]));
+    return cell;
+}"""
 
 
 def make_text_column_definition(field: str, title: str, **options: object) -> dict[str, object]:
@@ -61,13 +63,21 @@ def make_number_column_definition(field: str, title: str) -> dict[str, object]:
 
 
 class Grid:
-    """An AG Grid whose rows can be replaced without losing the scroll position, sorting and column widths."""
+    """An AG Grid whose rows can be replaced without losing the scroll position, sorting and column widths.
 
-    def __init__(self, columns: Sequence[Mapping[str, object]], /, **options: object) -> None:
+    The grid says that it is loading until it first gets rows. It shows `empty_text` if there are none.
+    """
+
+    def __init__(
+        self, columns: Sequence[Mapping[str, object]], empty_text: str, /, **options: object
+    ) -> None:
+        self._is_loading = True
         self._rows: Sequence[Mapping[str, object]] = ()
         defaults = {
             "columnDefs": [*columns],
             "rowData": [],
+            "loading": True,
+            "localeText": {"loadingOoo": LOADING_TEXT, "noRowsToShow": empty_text},
             "rowHeight": 30,
             "headerHeight": 34,
             "animateRows": False,
@@ -81,11 +91,17 @@ class Grid:
 
     def set_rows(self, rows: Sequence[Mapping[str, object]]) -> None:
         """Replace the grid's rows, and send them to the browser."""
-        self._rows = rows
+        self._rows, self._is_loading = rows, False
         self._send_rows_to_browser()
+
+    def show_loading(self) -> None:
+        """Say that the grid is loading, until it next gets rows."""
+        self._is_loading = True
+        self.ag_grid_element.run_grid_method("setGridOption", "loading", True)
 
     def _send_rows_to_browser(self) -> None:
         self.ag_grid_element.run_grid_method("setGridOption", "rowData", [*self._rows])
+        self.ag_grid_element.run_grid_method("setGridOption", "loading", self._is_loading)
 
 
 class SqliteRowsGrid(Grid):
@@ -94,6 +110,7 @@ class SqliteRowsGrid(Grid):
     def __init__(self, on_sort: Callable[[SortOrder | None], Awaitable[None]]) -> None:
         super().__init__(
             (),
+            "",
             defaultColDef={"cellDataType": False, **_AG_GRID_SQLITE_COLUMN_OPTIONS},
             suppressMultiSort=True,
             readOnlyEdit=True,
@@ -101,7 +118,8 @@ class SqliteRowsGrid(Grid):
             **{":getRowId": "p => p.data.id"},
         )
         self._columns: Sequence[Column] = ()
-        self._is_editable = False
+        self._foreign_keys: Sequence[ForeignKey] = ()
+        self._is_editable, self._moment = False, ""
         self._ag_grid_api_js_expression = f"getElement({self.ag_grid_element.id}).api"
 
         def sort(event: Any) -> Awaitable[None]:
@@ -116,14 +134,39 @@ class SqliteRowsGrid(Grid):
         ids = f"() => emit({{ids: {self._ag_grid_api_js_expression}.getSelectedRows().map(row => row.id)}})"
         self.ag_grid_element.on("selectionChanged", lambda event: handler(event.args["ids"]), js_handler=ids)
 
+    def show_note(self, text: str) -> None:
+        """Replace the grid's columns and rows with a text."""
+        self.set_columns_and_rows((), {})
+        self.ag_grid_element.options["localeText"]["noRowsToShow"] = text
+
     def set_columns_and_rows(
-        self, columns: Sequence[Column], rows: Mapping[str, Sequence[Value]], *, editable: bool = False
+        self,
+        columns: Sequence[Column],
+        rows: Mapping[str, Sequence[Value]],
+        *,
+        editable: bool = False,
+        foreign_keys: Sequence[ForeignKey] = (),
+        at: str = "",
     ) -> None:
-        """Replace the grid's columns and rows, and fit the column widths to the rows. `rows` is keyed by row id."""
-        self._columns, self._is_editable = columns, editable
+        """Replace the grid's columns and rows, and fit the column widths to the rows. `rows` is keyed by row id.
+
+        The values of `foreign_keys` link to their parent rows, at the time or bookmark `at`.
+        """
+        self._columns, self._is_editable, self._is_loading = columns, editable, False
+        self._foreign_keys, self._moment = foreign_keys, at
+        details = [_describe_column(column, foreign_keys) for column in columns]
+        self.ag_grid_element.options["headerHeight"] = 48 if any(details) else 34 if columns else 0
+        self.ag_grid_element.options["localeText"]["noRowsToShow"] = "No rows"
         self._rows = self._encode_rows_for_browser(rows)  # the browser builds a new grid, which asks for them
         self.ag_grid_element.options["columnDefs"] = [
-            _ag_grid_column_definition(index, column, [row[index] for row in rows.values()])
+            _ag_grid_column_definition(
+                index, column.name, details[index], [row[index] for row in rows.values()]
+            )
+            | (
+                {":cellRenderer": _FOREIGN_KEY_CELL_JS}
+                if any(column.name in key.columns for key in foreign_keys)
+                else {}
+            )
             for index, column in enumerate(columns)
         ]
         self.ag_grid_element.options.pop("rowSelection", None)
@@ -141,9 +184,21 @@ class SqliteRowsGrid(Grid):
             self.ag_grid_element.run_grid_method("ensureIndexVisible", 0)
 
     def _encode_rows_for_browser(self, rows: Mapping[str, Sequence[Value]]) -> list[dict[str, object]]:
+        return [{"id": key, "cells": self._encode_cells_for_browser(row)} for key, row in rows.items()]
+
+    def _encode_cells_for_browser(self, row: Sequence[Value]) -> list[dict[str, object]]:
+        cells = [*zip(self._columns, row, strict=True)]
+        values = {column.name: value for column, value in cells}
+        links: dict[str, list[dict[str, str]]] = {}
+        for key in self._foreign_keys:
+            if parent := key.parent_location(values, self._moment):
+                for name in key.columns:
+                    links.setdefault(name, []).append(
+                        {"href": parent.url, "title": f"Open the row in {key.parent}"}
+                    )
         return [
-            {"id": key, "cells": [*map(self._encode_cell_for_browser, self._columns, row)]}
-            for key, row in rows.items()
+            {**self._encode_cell_for_browser(column, value), "links": links.get(column.name, [])}
+            for column, value in cells
         ]
 
     def _encode_cell_for_browser(self, column: Column, value: Value) -> dict[str, str | None]:
@@ -152,21 +207,25 @@ class SqliteRowsGrid(Grid):
         return {"text": format_value_for_grid(value), "kind": value_type_name(value), "edit": edit}
 
 
-def _ag_grid_column_definition(index: int, column: Column, values: Sequence[Value]) -> dict[str, object]:
+def _describe_column(column: Column, foreign_keys: Sequence[ForeignKey]) -> str:
+    parents = [f"FK {key.parent}" for key in foreign_keys if column.name in key.columns]
+    return " · ".join(filter(None, [column.type, "PK" if column.primary_key_position else "", *parents]))
+
+
+def _ag_grid_column_definition(
+    index: int, name: str, details: str, values: Sequence[Value]
+) -> dict[str, object]:
     """Return the AG Grid definition of a column that is wide enough for these values.
 
     The columns also share any spare width, because later pages can have longer values.
     """
-    longest = max(
-        len(column.name) + 3, max((len(format_value_for_grid(value)) for value in values), default=0)
-    )
-    width = min(max(8 * longest + 36, 100), 520)
+    longest = max(len(name) + 3, max((len(format_value_for_grid(value)) for value in values), default=0))
+    width = min(max(8 * longest + 36, 6 * len(details) + 48, 100), 520)
     is_numeric = {value_type_name(value) for value in values} - {"null"} == {"number"}
     return {
         "colId": str(index),
-        "headerName": column.name,
-        "headerTooltip": f"{column.name} {column.type}".strip(),
-        "headerClass": "ag-right-aligned-header" if is_numeric else "",
+        "headerName": f"{name}\n{details}" if details else name,
+        "headerClass": ["column-header", *(["ag-right-aligned-header"] if is_numeric else [])],
         "minWidth": width,
         "flex": width,
     }

@@ -58,6 +58,7 @@ class SystemMonitor:
 
     Attributes:
         status: The latest status.
+        polled_databases: The viewed databases that the latest status was asked to include.
         poll_error: Why the latest poll failed, or "".
         query_load_history: The load samples of the last minutes.
     """
@@ -70,6 +71,7 @@ class SystemMonitor:
     ) -> None:
         self.status = SystemStatus((), (), 0)
         self._recently_viewed_databases: deque[str] = deque(maxlen=_MAX_RECENTLY_VIEWED_DATABASES)
+        self.polled_databases: tuple[str, ...] = ()
         self.poll_error = ""
         self.query_load_history: deque[QueryLoadSample] = deque(maxlen=MAX_LOAD_SAMPLES)
         self._fetch_status, self._fetch_database_page, self._poll_interval_seconds = fetch_status, page, every
@@ -83,8 +85,9 @@ class SystemMonitor:
 
     async def poll_once(self) -> None:
         """Fetch the system's status once, and record the load since the previous sample."""
+        viewed = tuple(self._recently_viewed_databases)
         try:
-            status = await asyncio.to_thread(self._fetch_status, tuple(self._recently_viewed_databases))
+            status = await asyncio.to_thread(self._fetch_status, viewed)
         except Error as error:  # for example, the registry is failing over
             self.poll_error = f"The figures on this page could not be refreshed: {error.summary}"
             return
@@ -93,6 +96,7 @@ class SystemMonitor:
             found = query_rates_of_all_actors(self.status, status, now - self._last_successful_poll_at)
             self.query_load_history.append(QueryLoadSample(time.time(), found))
         self.status, self._last_successful_poll_at, self.poll_error = status, now, ""
+        self.polled_databases = viewed
         self._successful_poll_count += 1
 
     @property

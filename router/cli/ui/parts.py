@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from nicegui import ui
 
 from raylite.policies.errors import Error
 
 ResultT = TypeVar("ResultT")
-CHART_GRAY_COLOR: Final = "#8888"
+LOADING_TEXT: Final = "Loading…"
+PAGE_REFRESH_INTERVAL_SECONDS: Final = 2.0
 INPUT_FIELD_STYLE_PROPS: Final = "dense outlined options-dense"
 """The style properties of the web UI's input fields, in the syntax of Quasar, the component library of NiceGUI."""
 
@@ -25,11 +26,12 @@ def add_page_header_and_layout(name: str) -> ui.header:
     The rest of the page is a column that fills the window.
     """
     ui.dark_mode(None)
+    ui.page_title(f"{name} · raylite" if name else "raylite")
     ui.query(".q-page").classes("flex flex-col")
-    ui.query(".nicegui-content").classes("flex-1 gap-2 p-3")
-    with ui.header().classes("items-center gap-x-4 gap-y-0 py-0 min-h-12") as header:
+    ui.query(".nicegui-content").classes("w-full flex-1 gap-2 p-3")
+    with ui.header().classes("items-center gap-x-4 gap-y-0 px-3 py-0 min-h-12") as header:
         ui.link("raylite", "/").classes("text-lg font-bold text-white no-underline")
-        ui.label(name).classes("text-lg")
+        ui.label(name).classes("text-lg py-2 truncate max-w-[45vw]")
     return header
 
 
@@ -38,21 +40,32 @@ def add_toolbar() -> ui.row:
     return ui.row().classes("w-full items-center gap-2")
 
 
-def add_toolbar_button(title: str, icon: str, on_click: Callable[[], object]) -> ui.button:
+def add_toolbar_button(title: str, icon: str, on_click: Callable[[], object] | None) -> ui.button:
     """Add a button to a toolbar."""
     return ui.button(title, icon=icon, on_click=on_click).props("flat dense no-caps").classes("px-2")
 
 
-def add_table_dropdown() -> ui.select:
-    """Add a searchable drop-down list for choosing a table. The caller fills in the table names."""
-    return ui.select([], label="Table", with_input=True).props(INPUT_FIELD_STYLE_PROPS).classes("w-64")
+def add_heading(text: str = "") -> ui.label:
+    """Add the heading of a section."""
+    return (
+        ui.label(text)
+        .props("role=heading aria-level=2")
+        .classes("text-lg font-medium truncate max-w-full pr-2 empty:hidden")
+    )
 
 
-def add_large_statistic(value: str, title: str) -> None:
-    """Add a number in large type, with a caption."""
-    with ui.column().classes("gap-0"):
-        ui.label(value).classes("text-2xl font-bold")
-        ui.label(title).classes("text-xs")
+class Statistic:
+    """A card with a title, a figure in large type and a remark."""
+
+    def __init__(self, title: str) -> None:
+        with ui.column().classes("card gap-0").props(f'role=group aria-label="{title}"') as self.card:
+            ui.label(title).classes("muted")
+            self._figure = ui.label("…").classes("text-xl xl:text-2xl font-medium [overflow-wrap:anywhere]")
+            self._remark = ui.label(LOADING_TEXT).classes("muted text-xs")
+
+    def show(self, figure: str, remark: str = "") -> None:
+        """Replace the figure and the remark."""
+        self._figure.text, self._remark.text = figure, remark
 
 
 def show_error_messages(place: ui.column, problems: Sequence[str]) -> None:
@@ -60,37 +73,7 @@ def show_error_messages(place: ui.column, problems: Sequence[str]) -> None:
     place.clear()
     with place:
         for one in problems[:10]:
-            ui.label(one).classes("w-full rounded px-3 py-1 bg-negative text-white")
-
-
-def line_chart_options(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str, Any]:
-    """Return the options of a line chart over time. `series` has the points of each line, by name."""
-    line = {"type": "line", "showSymbol": False}
-    return {
-        "animation": False,
-        "title": {
-            "text": title,
-            "left": 0,
-            "top": 6,
-            "padding": 0,
-            "textStyle": {"fontSize": 12, "color": "#888"},
-        },
-        "legend": {"bottom": 0, "textStyle": {"color": "#888"}, "type": "scroll"},
-        "tooltip": {"trigger": "axis"},
-        "grid": {"left": 48, "right": 12, "top": 32, "bottom": 48},
-        "xAxis": {"type": "time", "axisLabel": {"hideOverlap": True}},
-        "yAxis": {"type": "value", "splitLine": {"lineStyle": {"color": CHART_GRAY_COLOR}}},
-        "series": [{**line, "name": name, "data": points} for name, points in series.items()],
-    }
-
-
-def update_chart(chart: ui.echart, options: dict[str, Any]) -> None:
-    """Update a chart if its options have changed."""
-    if chart.options == options:  # the map has thousands of points, and rarely changes
-        return
-    chart.options.clear()
-    chart.options.update(options)
-    chart.update()
+            ui.label(one).classes("w-full rounded px-3 py-1 bg-negative text-white [overflow-wrap:anywhere]")
 
 
 async def run_or_show_error(work: Callable[[], ResultT]) -> ResultT | None:

@@ -10,6 +10,7 @@ from typing import Final
 
 from raylite.router.cli.status.insights import fetch_query_insights
 from raylite.router.cli.ui.grids import Grid, make_number_column_definition, make_text_column_definition
+from raylite.router.cli.ui.location import Location, Navigator
 from raylite.router.cli.ui.parts import add_toolbar, add_toolbar_button, run_or_show_error
 from raylite.router.cli.ui.table_sql import UI_QUERY_MARKER_COMMENT
 
@@ -28,14 +29,15 @@ _GRID_COLUMNS: Final = (
 class QueriesTab:
     """The web UI tab that lists a database's most expensive queries, as `raylite insights` does."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, navigator: Navigator) -> None:
         self._database_name = name
         with add_toolbar():
-            add_toolbar_button("Refresh", "refresh", self.refresh)
-        self._grid = Grid(_GRID_COLUMNS)
+            add_toolbar_button("Refresh", "refresh", navigator.reload)
+        self._grid = Grid(_GRID_COLUMNS, "No queries to show")
 
-    async def refresh(self) -> None:
+    async def show(self, location: Location) -> None:
         """Fetch the database's query statistics again, and show them in the grid."""
+        self._grid.show_loading()
         self._grid.set_rows(
             [
                 {

@@ -29,7 +29,7 @@ class ResultView:
     Sorting and downloads cover all rows, not only the current page.
     """
 
-    def __init__(self, downloads: PendingDownloads, filename: str) -> None:
+    def __init__(self, downloads: PendingDownloads, filename: str, note: str) -> None:
         self._pending_downloads, self._download_filename = downloads, filename
         self._column_names: Sequence[str] = ()
         self._unsorted_rows: Sequence[Sequence[Value]] = ()
@@ -39,7 +39,12 @@ class ResultView:
             self._pager = Pager(self._show_current_page)
             ui.space()
             self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
+        self.show_note(note)
+
+    def show_note(self, text: str) -> None:
+        """Replace the result with a text."""
         self.show((), ())
+        self._grid.show_note(text)
 
     def show(self, columns: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
         """Show a new query result in the grid. Several columns may have the same name."""

@@ -5,29 +5,37 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from nicegui import ui
 
+from raylite.policies.errors import Error
 from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
+from raylite.router.cli.ui.constraints import read_foreign_keys, read_unique_keys
 from raylite.router.cli.ui.downloads import PendingDownloads, add_download_button
 from raylite.router.cli.ui.grids import Grid, make_text_column_definition
-from raylite.router.cli.ui.parts import add_table_dropdown, add_toolbar, add_toolbar_button, run_or_show_error
+from raylite.router.cli.ui.location import Location, Navigator
+from raylite.router.cli.ui.parts import (
+    add_heading,
+    add_toolbar,
+    add_toolbar_button,
+    show_error_messages,
+)
 from raylite.router.cli.ui.table_sql import (
     BoundSql,
     Column,
     DatabaseOrPastState,
     describe_table,
     fetch_rows,
-    list_tables,
 )
 from raylite.router.client.sync import Database
 
 _CREATE_STATEMENTS_SQL: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
 AND {EXCLUDE_VECTOR_OBJECTS_SQL} ORDER BY type = 'trigger', type = 'index', name"""
-_FOREIGN_KEYS_SQL: Final = 'SELECT "from", "table", "to", on_delete FROM pragma_foreign_key_list(?)'
 _GRID_COLUMNS: Final = ("column", "type", "constraints", "default", "references")
 _EXPORT_OPTIONS_BY_MENU_LABEL: Final = {
     "Schema as SQL": ("-schema.sql", False),
@@ -47,15 +55,12 @@ class TableSchemaDisplay:
 
 def read_table_schema(source: DatabaseOrPastState, name: str) -> TableSchemaDisplay:
     """Return the schema of a table or view."""
-    references: dict[str, list[str]] = {}
-    for column, parent, target, on_delete in fetch_rows(source, BoundSql(_FOREIGN_KEYS_SQL, (name,))):
-        words = f"{parent!s}({target!s})" if target else str(parent)
-        words += "" if on_delete == "NO ACTION" else f" ON DELETE {on_delete!s}"
-        references.setdefault(str(column).lower(), []).append(words)
+    foreign_keys, unique_keys = read_foreign_keys(source, name), read_unique_keys(source, name)
     columns = [
         {
-            "column": one.name, "type": one.type, "constraints": _format_constraints(one), "default": one.default or "",
-            "references": ", ".join(references.get(one.name.lower(), ())),
+            "column": one.name, "type": one.type, "constraints": _format_constraints(one, unique_keys),
+            "default": one.default or "",
+            "references": ", ".join(str(key) for key in foreign_keys if one.name in key.columns),
         }
         for one in describe_table(source, name).columns
     ]  # fmt: skip
@@ -65,52 +70,55 @@ def read_table_schema(source: DatabaseOrPastState, name: str) -> TableSchemaDisp
     )
 
 
-def _format_constraints(column: Column) -> str:
+def _format_constraints(column: Column, unique_keys: Sequence[Sequence[str]]) -> str:
     held = {
         "PRIMARY KEY": column.primary_key_position,
         "NOT NULL": column.not_null,
         "GENERATED": column.is_generated,
     }
-    return ", ".join(name for name, holds in held.items() if holds)
+    unique = (
+        "UNIQUE" if len(key) == 1 else f"UNIQUE ({', '.join(key)})"
+        for key in unique_keys
+        if column.name in key
+    )
+    return ", ".join([*(name for name, holds in held.items() if holds), *unique])
 
 
 class SchemaTab:
     """The tab that shows the schema of one table at a time, and offers the whole database for download."""
 
-    def __init__(self, database: Database, downloads: PendingDownloads) -> None:
+    def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
         self._database, self._pending_downloads = database, downloads
+        self._table_name: str | None = None
         with add_toolbar():
-            self._table_dropdown = add_table_dropdown().on_value_change(self._show_schema)
-            add_toolbar_button("Refresh", "refresh", self.refresh)
+            self._heading = add_heading()
+            add_toolbar_button("Refresh", "refresh", navigator.reload)
             ui.space()
             add_download_button(_EXPORT_OPTIONS_BY_MENU_LABEL, self._download_database_export)
-        self._grid = Grid([make_text_column_definition(name, name) for name in _GRID_COLUMNS])
+        self._error_panel = ui.column().classes("w-full empty:hidden")
+        self._grid = Grid(
+            [make_text_column_definition(name, name) for name in _GRID_COLUMNS], "No table to show"
+        )
         self._schema_sql_label = ui.label().classes(
             "w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10"
         )
         self._schema_sql_label.classes("font-mono whitespace-pre-wrap empty:hidden")
 
-    async def refresh(self) -> None:
-        """Read the list of tables and the chosen table's schema again."""
-        if (tables := await run_or_show_error(partial(list_tables, self._database))) is None:
-            return
-        chosen = self._table_dropdown.value
-        self._table_dropdown.set_options(
-            [*tables], value=chosen if chosen in tables else next(iter(tables), None)
-        )
-        if self._table_dropdown.value == chosen:  # otherwise the change has shown it
-            await self._show_schema()
-
-    async def _show_schema(self) -> None:
-        name = self._table_dropdown.value
-        schema = (
-            None
-            if name is None
-            else await run_or_show_error(partial(read_table_schema, self._database, name))
-        )
-        if name == self._table_dropdown.value:
-            self._grid.set_rows(schema.columns if schema else ())
-            self._schema_sql_label.text = schema.create_statements_sql if schema else ""
+    async def show(self, location: Location) -> None:
+        """Read and show the schema of the location's table."""
+        name = self._table_name = location.table
+        self._heading.text, self._schema_sql_label.text = name or "", ""
+        self._grid.show_loading()
+        schema, problems = TableSchemaDisplay([], ""), []
+        try:
+            if name is not None:
+                schema = await asyncio.to_thread(read_table_schema, self._database, name)
+        except Error as error:
+            problems = [str(error)]
+        if name == self._table_name:
+            show_error_messages(self._error_panel, problems)
+            self._grid.set_rows(schema.columns)
+            self._schema_sql_label.text = schema.create_statements_sql
 
     async def _download_database_export(self, choice: str) -> None:
         ending, has_rows = _EXPORT_OPTIONS_BY_MENU_LABEL[choice]

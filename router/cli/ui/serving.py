@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable
 from functools import partial
 from typing import Final
-from urllib.parse import parse_qs
+from urllib.parse import parse_qsl, urlencode
 
 import uvicorn
 from fastapi import FastAPI
@@ -24,11 +24,10 @@ from raylite.router.cli.session import CliSession
 from raylite.router.cli.ui.downloads import DOWNLOAD_ROUTE, PendingDownloads
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.pages import WebPages
-from raylite.router.client import api
 
 ACCESS_KEY_COOKIE_NAME: Final = "raylite-ui"
 BROWSER_RECONNECT_TIMEOUT_SECONDS: Final = 60.0
-"""How long a browser may stay disconnected. After that it reloads the page, and loses its filters and SQL text."""
+"""How long a browser may stay disconnected. After that it reloads the page, and loses its sorting and SQL text."""
 
 
 class AccessKeyMiddleware:
@@ -46,9 +45,11 @@ class AccessKeyMiddleware:
         if scope["type"] not in ("http", "websocket"):
             await self._app(scope, receive, send)
             return
-        given = parse_qs(scope["query_string"].decode("latin-1")).get("key", [""])[0]
+        query = parse_qsl(scope["query_string"].decode("latin-1"), keep_blank_values=True)
+        given = dict(query).get("key", "")
         if scope["type"] == "http" and secrets.compare_digest(given.encode(), self._access_key.encode()):
-            answer = RedirectResponse(scope["path"], 303)
+            rest = urlencode([pair for pair in query if pair[0] != "key"])
+            answer = RedirectResponse(scope["path"] + (rest and f"?{rest}"), 303)
             answer.set_cookie(ACCESS_KEY_COOKIE_NAME, self._access_key, httponly=True, samesite="strict")
             await answer(scope, receive, send)
         elif secrets.compare_digest(
@@ -69,7 +70,7 @@ def build_asgi_app(monitor: SystemMonitor, key: str) -> FastAPI:
     app = FastAPI(openapi_url=None)
     downloads = PendingDownloads()
     app.add_api_route(DOWNLOAD_ROUTE, downloads.send_file)
-    WebPages(monitor, api.connect, api.settings().regions, downloads)
+    WebPages(monitor, downloads)
     ui.run_with(
         app, title="raylite", show_welcome_message=False, reconnect_timeout=BROWSER_RECONNECT_TIMEOUT_SECONDS
     )

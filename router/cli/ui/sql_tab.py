@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -16,8 +17,10 @@ from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.sql.splitting import split_sql_statements
 from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.ui.downloads import PendingDownloads
+from raylite.router.cli.ui.location import Location, Navigator
 from raylite.router.cli.ui.parts import add_toolbar, add_toolbar_button, show_error_messages
 from raylite.router.cli.ui.result_view import ResultView
+from raylite.router.cli.ui.sql_editor import add_sql_editor, offer_completions, read_completions
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Result
 
@@ -44,16 +47,10 @@ def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[lis
 class SqlTab:
     """The tab with a SQL editor and its results. Each statement commits separately."""
 
-    def __init__(self, database: Database, downloads: PendingDownloads) -> None:
-        self._database = database
+    def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
+        self._database, self._navigator = database, navigator
         self._results: list[Result] = []
-        self._editor = ui.codemirror(
-            _INITIAL_EDITOR_SQL,
-            language="SQLite",
-            theme="oneDark",
-            line_wrapping=True,
-            keymap={"Mod-Enter": self._run_editor_sql},
-        ).classes("w-full h-40 shrink-0")
+        self._editor = add_sql_editor(_INITIAL_EDITOR_SQL, self._run_editor_sql)
         with add_toolbar():
             self._run_button = ui.button("Run", icon="play_arrow", on_click=self._run_editor_sql).props(
                 "no-caps"
@@ -63,22 +60,23 @@ class SqlTab:
                 "dense outlined options-dense"
             )
             ui.space()
-            ui.label("Ctrl+Enter runs all statements. Each one commits separately.").classes(
-                "text-xs opacity-70"
-            )
+            ui.label("Ctrl+Enter runs all statements. Each one commits separately.").classes("muted text-xs")
         self._error_panel = ui.column().classes("w-full empty:hidden")
         self._summary_label = ui.label().classes("text-sm [overflow-wrap:anywhere] empty:hidden")
-        self._result_view = ResultView(downloads, "result")
+        self._result_view = ResultView(downloads, "result", "Run a statement to see its rows here.")
         self._set_results([], "")
 
-    async def refresh(self) -> None:
-        """Do nothing, because opening the tab must not run its statements."""
+    async def show(self, location: Location) -> None:
+        """Read the names that the editor completes. Opening the tab does not run its statements."""
+        with suppress(Error):  # the editor works without completions
+            offer_completions(await asyncio.to_thread(read_completions, self._database))
 
     async def _run_editor_sql(self, *, explain: bool = False) -> None:
         if not self._run_button.enabled:
             return
         self._run_button.enabled = False
         self._set_results([], "")
+        self._result_view.show_note("Running…")
         show_error_messages(self._error_panel, [])
         try:
             self._set_results(
@@ -88,6 +86,10 @@ class SqlTab:
             show_error_messages(self._error_panel, [str(error)])
         finally:
             self._run_button.enabled = True
+        if self._result_dropdown.value is None:
+            self._result_view.show_note("No rows were returned.")
+        if not self._results or any(one.meta.changed_db or not one.columns for one in self._results):
+            await self._navigator.reload()  # a script can change tables before it fails
 
     def _set_results(self, results: list[Result], bookmark: str) -> None:
         """Show the last statement result that has columns, and list the other such results in a drop-down menu."""
@@ -104,9 +106,7 @@ class SqlTab:
         self._result_dropdown.set_options(options, value=max(options, default=None))
 
     def _show_selected_result(self) -> None:
-        if self._result_dropdown.value is None:
-            self._result_view.show((), ())
-        else:
+        if self._result_dropdown.value is not None:
             result = self._results[self._result_dropdown.value]
             self._result_view.show(result.columns, result.rows)
 

@@ -9,6 +9,7 @@ import asyncio
 import hashlib
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +19,7 @@ from nicegui import ui
 from raylite.policies.errors import Error
 from raylite.policies.query import RayliteGeneratedSql, Value
 from raylite.router.cli.printing.wording import count_with_noun
+from raylite.router.cli.ui.constraints import ForeignKey, read_foreign_keys
 from raylite.router.cli.ui.dialogs import ask_for_new_row_and_insert, confirm
 from raylite.router.cli.ui.downloads import (
     SUFFIXES_BY_DOWNLOAD_FORMAT,
@@ -27,9 +29,11 @@ from raylite.router.cli.ui.downloads import (
 )
 from raylite.router.cli.ui.filter_bar import FilterBar
 from raylite.router.cli.ui.grids import ROWS_PER_PAGE, Pager, SqliteRowsGrid
+from raylite.router.cli.ui.location import Location, Navigator
 from raylite.router.cli.ui.parts import (
     INPUT_FIELD_STYLE_PROPS,
-    add_table_dropdown,
+    LOADING_TEXT,
+    add_heading,
     add_toolbar,
     add_toolbar_button,
     run_or_show_error,
@@ -55,10 +59,11 @@ ROW_COUNT_TIMEOUT_SECONDS: Final = 5.0
 class TablesTab:
     """The tab that browses and edits a table. It can also show an earlier state, which is read-only."""
 
-    def __init__(self, database: Database, downloads: PendingDownloads) -> None:
+    def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
         self._database, self._pending_downloads = database, downloads
         self._database_or_past_state: DatabaseOrPastState = database
-        self._requested_table_name: str | None = None
+        self._navigator, self._location = navigator, Location("tables")
+        self._foreign_keys: Sequence[ForeignKey] = ()
         self._selected_table: Table | None = None
         self._sort_order: SortOrder | None = None
         self._page_rows_by_grid_id: dict[str, Sequence[Value]] = {}
@@ -67,19 +72,23 @@ class TablesTab:
         self._are_grid_columns_set = False
         self._user_action_lock = asyncio.Lock()  # requests take effect in the order of the clicks
         with add_toolbar():
-            self._table_dropdown = add_table_dropdown().on_value_change(self._on_table_chosen)
+            self._heading = add_heading()
+            filter_button = add_toolbar_button("Filter", "filter_alt", None)
+            add_toolbar_button("Refresh", "refresh", navigator.reload)
             self._as_of_time_input = (
                 ui.input("As of (time or bookmark)")
                 .props(f"{INPUT_FIELD_STYLE_PROPS} clearable")
-                .classes("w-80")
+                .classes("w-full sm:w-64")
             )
-            self._as_of_time_input.on("keydown.enter", self.refresh).on("clear", self.refresh)
-            add_toolbar_button("Refresh", "refresh", self.refresh)
+            self._as_of_time_input.on("keydown.enter", self._go_to_moment).on("clear", self._go_to_moment)
             ui.space()
             self._add_row_button = add_toolbar_button("Add row", "add", self._add_row)
             self._delete_button = add_toolbar_button("Delete rows", "delete", self._delete_selected_rows)
             self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
-        self._filter_bar = FilterBar(self._reload_from_first_page)
+        self._filter_bar = FilterBar(
+            lambda conditions: navigator.go_to(replace(self._location, conditions=conditions))
+        )
+        filter_button.on_click(self._filter_bar.toggle_form)
         self._error_panel = ui.column().classes("w-full empty:hidden")
         self._grid = SqliteRowsGrid(self._set_sort_order)
         self._grid.on_row_selection_change(self._on_rows_selected)
@@ -87,46 +96,50 @@ class TablesTab:
         with add_toolbar():
             self._pager = Pager(self._show_current_page)
             ui.space()
-            self._editing_hint_label = ui.label().classes("text-xs opacity-70")
+            self._editing_hint_label = ui.label().classes("muted text-xs")
         self._open_table(None, database)
 
-    async def refresh(self) -> None:
-        """Read the list of tables and the current page again."""
+    async def show(self, location: Location) -> None:
+        """Read and show the rows that a location names."""
         async with self._user_action_lock:
-            moment = (self._as_of_time_input.value or "").strip()
+            previous, self._location, name = self._location, location, location.table
+            self._heading.text = name or ""
+            if location.at != previous.at:
+                self._as_of_time_input.value = location.at
+            if (name, location.at) != (previous.table, previous.at):
+                self._open_table(None, self._database)
+            elif location.conditions != previous.conditions:
+                self._pager.offset = 0
+                self._grid.show_loading()
+                self._grid.scroll_to_top()
             try:
-                source = await asyncio.to_thread(self._database.at, moment) if moment else self._database
-                names = [*await asyncio.to_thread(list_tables, source)]
-                name = (
-                    self._table_dropdown.value
-                    if self._table_dropdown.value in names
-                    else next(iter(names), None)
-                )
-                self._requested_table_name = name
-                self._table_dropdown.set_options(names, value=name)
-                table = None if name is None else await asyncio.to_thread(describe_table, source, name)
+                source, table, self._foreign_keys = await asyncio.to_thread(self._describe, location)
             except Error as error:
                 self._open_table(None, self._database)
+                self._grid.show_note("The table could not be read.")
                 show_error_messages(self._error_panel, [str(error)])
                 return
             self._open_table(table, source)
             await self._load_page()
         await self._count_matching_rows()
 
-    async def _on_table_chosen(self) -> None:
-        if self._table_dropdown.value not in (None, self._requested_table_name):
-            await self.refresh()
+    def _describe(self, location: Location) -> tuple[DatabaseOrPastState, Table | None, list[ForeignKey]]:
+        source = self._database.at(location.at) if location.at else self._database
+        # Without a table, listing again tells an empty database from one that cannot be read.
+        name = next(iter(list_tables(source)), None) if location.table is None else location.table
+        if name is None:
+            return source, None, []
+        return source, describe_table(source, name), read_foreign_keys(source, name)
+
+    async def _go_to_moment(self) -> None:
+        await self._navigator.go_to(replace(self._location, at=(self._as_of_time_input.value or "").strip()))
 
     def _open_table(self, table: Table | None, source: DatabaseOrPastState) -> None:
-        """Show a table from the current or an earlier database state.
-
-        Keep the filters, sorting and page if possible.
-        """
-        was_editable, is_same = self._is_editable, table is not None and table == self._selected_table
+        """Show a table from the current or an earlier database state. Keep the sorting and page if possible."""
+        is_same = table is not None and table == self._selected_table
         self._selected_table, self._database_or_past_state, self._total_row_count = table, source, None
+        self._filter_bar.show(table.columns if table else (), self._location.conditions)
         if not is_same:
-            self._filter_bar.reset(table.columns if table else ())
-        if not is_same or was_editable != self._is_editable:
             (
                 self._sort_order,
                 self._page_rows_by_grid_id,
@@ -134,7 +147,7 @@ class TablesTab:
                 self._are_grid_columns_set,
             ) = None, {}, [], False
             self._pager.reset_to_first_page()
-            self._grid.set_columns_and_rows((), {})
+            self._grid.show_note(LOADING_TEXT)
         self._add_row_button.enabled, self._download_button.enabled = self._is_editable, table is not None
         self._on_rows_selected(self._selected_row_ids)
         if self._is_editable:
@@ -160,20 +173,16 @@ class TablesTab:
         self._sort_order, self._pager.offset = sort, 0
         await self._show_current_page()
 
-    async def _reload_from_first_page(self) -> None:
-        self._pager.offset, self._total_row_count = 0, None
-        await self._show_current_page()
-        await self._count_matching_rows()
-
     async def _show_current_page(self) -> None:
         async with self._user_action_lock:
+            self._grid.show_loading()
             await self._load_page()
             self._grid.scroll_to_top()
 
     async def _load_page(self) -> None:
         show_error_messages(self._error_panel, [])
         if (table := self._selected_table) is None:
-            self._editing_hint_label.text = "This database has no tables. Create one in the SQL tab."
+            self._grid.show_note("This database has no tables. Create one in the SQL tab.")
             return
         offset, found = self._pager.offset, []
         try:
@@ -204,7 +213,13 @@ class TablesTab:
         if self._are_grid_columns_set:
             self._grid.replace_displayed_rows(cells)
         else:
-            self._grid.set_columns_and_rows(table.columns, cells, editable=self._is_editable)
+            self._grid.set_columns_and_rows(
+                table.columns,
+                cells,
+                editable=self._is_editable,
+                foreign_keys=self._foreign_keys,
+                at=self._location.at,
+            )
         self._are_grid_columns_set = True
         self._pager.show_row_range(len(cells), self._total_row_count, has_more=has_more)
 
@@ -262,7 +277,7 @@ class TablesTab:
                 if changes
                 else "Not saved: the row was changed or deleted, or the table ignored the change."
             )
-        await self.refresh()
+        await self.show(self._location)
 
     async def _add_row(self) -> None:
         if (table := self._selected_table) is None:
@@ -273,7 +288,7 @@ class TablesTab:
         )
         if changes is not None:
             ui.notify("Added 1 row" if changes else "Not added: the table ignored the row.")
-            await self.refresh()
+            await self._navigator.reload()
 
     async def _delete_selected_rows(self) -> None:
         if (table := self._selected_table) is None:
@@ -291,7 +306,7 @@ class TablesTab:
                     " This includes the effects of foreign keys and triggers." if changes > len(rows) else ""
                 )
                 ui.notify(f"{count_with_noun(changes, 'row')} affected.{others}")
-            await self.refresh()
+            await self._navigator.reload()
 
     async def _write_or_show_error(self, statements: Sequence[BoundSql]) -> int | None:
         """Run statements in one transaction. Return the number of changes, or None after showing an error."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
+from typing import Final
 
 from nicegui import ui
 
@@ -14,17 +15,19 @@ from raylite.router.cli.printing.wording import count_with_noun
 from raylite.router.cli.ui.dialogs import ask_for_text, confirm
 from raylite.router.cli.ui.difference import MAX_COMPARED_ROWS, diff_table_versions
 from raylite.router.cli.ui.downloads import PendingDownloads
+from raylite.router.cli.ui.location import Location, Navigator
 from raylite.router.cli.ui.parts import (
     INPUT_FIELD_STYLE_PROPS,
-    add_table_dropdown,
+    add_heading,
     add_toolbar,
     add_toolbar_button,
     run_or_show_error,
 )
 from raylite.router.cli.ui.result_view import ResultView
-from raylite.router.cli.ui.table_sql import list_tables
 from raylite.router.client.moments import describe_point_in_time, format_time_us
 from raylite.router.client.sync import Database
+
+_INSTRUCTION: Final = "Choose a table and a time, then compare."
 
 
 class TimeTravelTab:
@@ -33,8 +36,10 @@ class TimeTravelTab:
     The user enters a time or bookmark in a text field. The time slider only fills that field.
     """
 
-    def __init__(self, database: Database, downloads: PendingDownloads) -> None:
+    def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
         self._database, self._bookmark_before_restore = database, ""
+        self._navigator = navigator
+        self._table_name: str | None = None
         with add_toolbar():
             self._restore_point_input = (
                 ui.input("Time (UTC) or bookmark")
@@ -45,10 +50,12 @@ class TimeTravelTab:
             self._time_slider.on(
                 "update:model-value", lambda event: self._set_restore_time(1000 * event.args)
             )
-        self._restorable_range_label = ui.label().classes("text-xs opacity-70")
+        self._restorable_range_label = ui.label().classes("muted text-xs")
         with add_toolbar():
-            self._table_dropdown = add_table_dropdown()
-            add_toolbar_button("Compare with now", "difference", self._compare_with_present)
+            self._heading = add_heading()
+            self._compare_button = add_toolbar_button(
+                "Compare with now", "difference", self._compare_with_present
+            )
             ui.space()
             add_toolbar_button("Fork from this point", "fork_right", self._fork_from_entered_point)
             add_toolbar_button("Restore to this point", "history", self._restore_to_entered_point).props(
@@ -59,13 +66,16 @@ class TimeTravelTab:
             add_toolbar_button("Undo the restore", "undo", self._undo_restore)
         self._undo_restore_toolbar.visible = False
         self._difference_summary_label = ui.label().classes("text-sm empty:hidden")
-        self._table_diff_view = ResultView(downloads, "changes")
+        self._table_diff_view = ResultView(downloads, "changes", _INSTRUCTION)
+        self._compare_button.disable()
 
-    async def refresh(self) -> None:
-        """Read the tables and the range of restore points again."""
-        found = await run_or_show_error(partial(list_tables, self._database)) or {}
-        names, chosen = [name for name, kind in found.items() if kind != "view"], self._table_dropdown.value
-        self._table_dropdown.set_options(names, value=chosen if chosen in names else next(iter(names), None))
+    async def show(self, location: Location) -> None:
+        """Choose the table to compare, and read the range of restore points again."""
+        if location.table != self._table_name:
+            self._table_name, self._heading.text = location.table, location.table or ""
+            self._compare_button.enabled = location.table is not None
+            self._difference_summary_label.text = ""
+            self._table_diff_view.show_note(_INSTRUCTION)
         if (span := await run_or_show_error(self._database.span)) is None:
             return
         self._restorable_range_label.text = (
@@ -86,18 +96,16 @@ class TimeTravelTab:
         return str(self._restore_point_input.value or "").strip()
 
     async def _compare_with_present(self) -> None:
-        name, point, database = self._table_dropdown.value, self._entered_restore_point, self._database
+        name, point, database = self._table_name, self._entered_restore_point, self._database
+        if name is None:
+            return
         self._difference_summary_label.text = ""
-        self._table_diff_view.show((), ())
-        if (
-            name is None
-            or (
-                found := await run_or_show_error(
-                    lambda: diff_table_versions(database.at(point), database, name)
-                )
-            )
-            is None
-        ):
+        self._table_diff_view.show_note("Comparing…")
+        found = await run_or_show_error(lambda: diff_table_versions(database.at(point), database, name))
+        if name != self._table_name:
+            return
+        if found is None:
+            self._table_diff_view.show_note(_INSTRUCTION)
             return
         counts = Counter(row[0] for row in found.rows)
         limit = f" Only the first {MAX_COMPARED_ROWS:,} rows were compared." if found.is_partial else ""
@@ -106,7 +114,10 @@ class TimeTravelTab:
             f"deleted, {counts['added']:,} added, "
             f"{counts['changed']:,} changed.{limit}"
         )
-        self._table_diff_view.show(["change", *found.columns], found.rows)
+        if found.rows:
+            self._table_diff_view.show(["change", *found.columns], found.rows)
+        else:
+            self._table_diff_view.show_note("No differences")
 
     async def _fork_from_entered_point(self) -> None:
         name = await ask_for_text("Name of the new database", "Fork")
@@ -140,5 +151,5 @@ class TimeTravelTab:
             self._undo_restore_label.text = (
                 f"The database was restored. Its previous state has the bookmark {done.undo}."
             )
-            self._table_diff_view.show((), ())
-            await self.refresh()
+            self._table_diff_view.show_note(_INSTRUCTION)
+            await self._navigator.reload()
