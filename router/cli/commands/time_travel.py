@@ -101,7 +101,7 @@ def time_travel_restore(
     sessions keep working. The command prints the bookmark of the state just before the restore. To undo the restore,
     run the command again with that bookmark.
 
-    At a terminal, the command asks for confirmation. It does not ask if its input or output is redirected.
+    At a terminal, the command asks for confirmation. It does not ask in a script or a pipe.
     """
     moment = _timestamp_or_bookmark(timestamp, bookmark)
     if moment is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Final, cast
@@ -38,11 +39,14 @@ _LABELS_BY_JSON_KEY: Final = {
 
 
 def is_at_terminal() -> bool:
-    """Return whether standard input, output and error are all terminals.
+    """Return whether a person typed the command at a terminal, and redirected nothing.
 
     Only then may a command ask a question that earlier releases did not, or shorten output that scripts parse.
+    An interactive shell gives each command its own process group, whereas a script's commands share the script's.
     """
-    return all(one is not None and one.isatty() for one in (sys.stdin, console.file, sys.stderr))
+    return os.getpgrp() == os.getpid() and all(
+        one is not None and one.isatty() for one in (sys.stdin, console.file, sys.stderr)
+    )
 
 
 def print_error(error: Error) -> None:

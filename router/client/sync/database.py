@@ -648,7 +648,7 @@ class Database(DatabaseOrSession):
             ParameterError: The source is malformed or ambiguous, has a column that the table lacks, or has a value
                 that does not fit the type of its column.
             ConstraintError: A row violates a constraint. The message gives the row's number.
-            NotAllowed: The `files` extra is not installed.
+            MissingExtra: The `files` extra is not installed.
             OutcomeUnknown: The load may or may not have been committed.
 
         Example:

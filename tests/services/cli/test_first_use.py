@@ -1,9 +1,11 @@
 """What the command line does with a new user's guesses, at a terminal and in a script."""
 
 import json
+import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
+import pexpect
 import pytest
 from tests.services.local_cli import cli, refusal
 
@@ -134,3 +136,12 @@ def test_psql_command_points_to_the_dot_command(shop, line, instead):
     assert is_input_ready_to_run(line)
     assert refusal("shell", "shop", line).endswith(f"Enter {instead}")
     assert cli("shell", "shop", f"SELECT '\n{line}' AS a", "--mode", "list").stdout == f"a\n\n{line}\n"
+
+
+@pytest.mark.parametrize(("job_control", "expected"), [("-m", b"True"), ("+m", b"False")])
+def test_script_that_runs_in_a_terminal_is_not_asked(job_control, expected):
+    program = f"from {output.__name__} import is_at_terminal; print(is_at_terminal())"
+    with pexpect.spawn(
+        "bash", ["-c", f'set {job_control}; "$0" -c "$1"; true', sys.executable, program]
+    ) as shell:
+        assert expected in shell.read()
