@@ -78,6 +78,8 @@ def test_named_tests_and_files_exist(page):
 
 def is_known(words):
     command = main
+    if words[0] == "help":  # `raylite help COMMAND` stands for `raylite COMMAND --help`
+        words = words[1:]
     while isinstance(command, click.Group) and words and not words[0].startswith("-"):
         command, words = command.commands.get(words[0]), words[1:]
     flags = {word for word in words if word.startswith("--")} - {"--help"}
