@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -80,7 +81,11 @@ class SystemMonitor:
     async def run(self) -> None:
         """Sample the system periodically until the task is cancelled."""
         while True:
-            await self.poll_once()
+            try:
+                await self.poll_once()
+            except Exception as error:  # nothing awaits this task, so its end would freeze the pages silently
+                logging.getLogger(__name__).exception("Polling the system's status failed")
+                self.poll_error = f"The figures on this page could not be refreshed: {error!r}"
             await asyncio.sleep(self._poll_interval_seconds)
 
     async def poll_once(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from typing import NoReturn
 
 import pytest
 from fastapi import FastAPI
@@ -93,3 +94,20 @@ def test_only_who_has_the_key_is_let_in() -> None:
         cookie = known.get("/?key=secret", follow_redirects=False).headers["set-cookie"]
         assert "HttpOnly" in cookie
         assert "SameSite=strict" in cookie
+
+
+def test_monitor_reports_an_unexpected_error_and_polls_again() -> None:
+    def fail(*_: object) -> NoReturn:
+        seen.append(monitor.poll_error)
+        raise RuntimeError("broken")
+
+    async def poll_twice() -> None:
+        polling = asyncio.create_task(monitor.run())
+        while len(seen) < 2 and not polling.done():
+            await asyncio.wait([polling], timeout=0.01)
+        polling.cancel()
+
+    seen: list[str] = []
+    monitor = SystemMonitor(fail, fail, every=0)
+    asyncio.run(asyncio.wait_for(poll_twice(), 60))
+    assert seen[:2] == ["", "The figures on this page could not be refreshed: RuntimeError('broken')"]
