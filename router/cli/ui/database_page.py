@@ -105,8 +105,9 @@ class DatabasePage:
                 if listed := await self._list_tables(location):
                     await tab.show(listed)
             else:  # the overview must appear even if the database does not answer queries
+                listing = asyncio.create_task(self._list_tables(location))
                 await tab.show(location)
-                await self._list_tables(location)
+                await listing
         await self._sidebar.load_row_counts()
 
     async def _list_tables(self, location: Location) -> Location | None:

@@ -44,7 +44,9 @@ class TableSidebar:
         self._table_kinds: Mapping[str, str] = {}
         self._row_counts: dict[str, str] = {}
         self._entries: dict[str, tuple[ui.link, ui.label]] = {}
-        with ui.left_drawer(bordered=True).props(":width=230").classes("p-3 gap-2") as self.drawer:
+        # Without a value, NiceGUI asks the browser for one, and logs an error if the answer takes a second.
+        self.drawer = ui.left_drawer(value=False, bordered=True).props("show-if-above :width=230")
+        with self.drawer.classes("p-3 gap-2"):
             self._search = ui.input("Find a table", on_change=self._on_search)
             self._search.props(f"{INPUT_FIELD_STYLE_PROPS} clearable debounce=200").classes("w-full")
             self._list = ui.element("nav").props('aria-label="Tables"').classes("w-full empty:hidden")
