@@ -133,7 +133,7 @@ def _world_map_chart_options(copies: Sequence[ActorStatus]) -> dict[str, Any]:
         for name, size, place in placed
         if place
     ]
-    label = {"show": True, "formatter": "{b}", "position": "right"}
+    label = {"show": True, "formatter": "{b}", "position": "right", "fontWeight": "bold"}
     hidden = {"show": False}
     return {
         "grid": {"left": 0, "right": 0, "top": 0, "bottom": 0},
@@ -142,8 +142,8 @@ def _world_map_chart_options(copies: Sequence[ActorStatus]) -> dict[str, Any]:
         "series": [
             {"type": "scatter", "data": WORLD_MAP_CITY_COORDINATES, "symbolSize": 2, "silent": True, "large": True,
             "progressive": 0,
-            "itemStyle": {"color": "#999"}},
-            {"type": "scatter", "data": places, "label": label, "color": CHART_COLORS[0]},
+            "itemStyle": {"color": "#8889"}},
+            {"type": "scatter", "data": places, "label": label, "itemStyle": {"color": CHART_COLORS[0], "opacity": 1}},
         ],
     }  # fmt: skip
 

@@ -31,7 +31,7 @@ _SET_UP_JS: Final = r"""async (id) => {
     if (/String|Comment|Quoted|Number/.test(token) || !(word.text || context.explicit)) return null;
     const wantsTable = context.matchBefore(/\b(from|join|into|update|table)\s+[\p{L}\p{N}_]*/iu);
     const options = (window.sqlCompletions ?? []).filter(
-      (one) => one.type === "class" || (!wantsTable && text.includes(one.detail.toLowerCase())));
+      (one) => one.type === "table" || (!wantsTable && text.includes(one.detail.toLowerCase())));
     return {from: word.from, options};
   };
   editor.dispatch({effects: StateEffect.appendConfig.of(EditorState.languageData.of(() => [{autocomplete}]))});
@@ -53,8 +53,8 @@ def read_completions(source: DatabaseOrPastState) -> list[dict[str, object]]:
     tables = json.dumps([name for name, kind in kinds.items() if kind == "table"])
     columns = fetch_rows(source, BoundSql(_COLUMNS_SQL, (tables, MAX_COMPLETED_COLUMNS)))
     return [
-        *(_completion(name, "class", kind) for name, kind in kinds.items()),
-        *(_completion(str(name), "property", str(table)) for table, name in columns),
+        *(_completion(name, "table", kind) for name, kind in kinds.items()),
+        *(_completion(str(name), "column", str(table)) for table, name in columns),
     ]
 
 
@@ -63,6 +63,6 @@ def offer_completions(completions: list[dict[str, object]]) -> None:
     ui.run_javascript(f"window.sqlCompletions = {json.dumps(completions)}")
 
 
-def _completion(name: str, icon: str, detail: str) -> dict[str, object]:
+def _completion(name: str, kind: str, detail: str) -> dict[str, object]:
     sql = name if name.isidentifier() and name.upper() not in apsw.keywords else quote_identifier(name)
-    return {"label": name, "apply": sql, "type": icon, "detail": detail, "boost": 50}
+    return {"label": name, "apply": sql, "type": kind, "detail": detail, "boost": 50}

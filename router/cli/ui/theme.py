@@ -26,7 +26,7 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 .notice-warning { color: var(--warning-text); background: var(--warning-surface) }
 .card { border: 1px solid var(--line); border-radius: 8px; padding: 10px 14px; min-width: 0 }
 .q-btn .on-left { margin-right: 6px }
-.nicegui-echart text { fill: var(--muted); stroke: none }
+.nicegui-echart text { fill: var(--muted); stroke: var(--surface); stroke-width: 4px; paint-order: stroke }
 
 .q-drawer { background: var(--shade) }
 .table-link { display: flex; gap: 8px; padding: 6px 8px; border-radius: 6px; color: inherit; text-decoration: none }
@@ -48,6 +48,7 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 .ag-cell.cell-number { text-align: right; font-variant-numeric: tabular-nums }
 .ag-cell.cell-text { white-space: pre }
 .ag-cell.cell-wrapped { line-height: 20px; padding-block: 4px; word-break: normal; overflow-wrap: anywhere }
+.ag-cell.cell-wrapped .ag-cell-value { max-height: 110px; overflow-y: auto }
 .ag-cell a.reference { padding: 4px 6px; text-decoration: none; font-size: 16px; vertical-align: middle }
 .column-header .ag-header-cell-text { white-space: pre; font-size: 11px; font-weight: 400; color: var(--muted) }
 .column-header .ag-header-cell-text::first-line { font-size: 14px; font-weight: 500; color: var(--ag-text-color) }
@@ -55,5 +56,6 @@ body, .bg-primary, .q-header { --q-primary: #1a5599 !important; --q-negative: #b
 .nicegui-codemirror { border: 1px solid var(--line); border-radius: 8px; padding: 3px }
 .nicegui-codemirror :is(.cm-editor, .cm-gutters) { background: var(--surface) !important }
 .nicegui-codemirror :is(.cm-activeLine, .cm-activeLineGutter) { background: none !important }
+.nicegui-codemirror .cm-completionIcon { display: none !important }
 .nicegui-codemirror .cm-gutterElement { color: var(--muted) !important }
 """
