@@ -14,13 +14,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-@pytest.fixture(params=[(1440, 900, "light"), (360, 740, "dark")], ids=["wide", "narrow"])
+@pytest.fixture
 def page(request: pytest.FixtureRequest) -> Iterator[Page]:
-    width, height, scheme = request.param
+    """Open a window. An indirect parameter, such as `narrow-dark`, chooses its size and colour scheme."""
+    window = getattr(request, "param", "wide")
+    width, height = (360, 740) if "narrow" in window else (1440, 900)
     expect.set_options(timeout=90_000)
     with sync_playwright() as playwright:
         browser = launched(playwright)
-        context = browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme)
+        context = browser.new_context(
+            viewport={"width": width, "height": height}, color_scheme="dark" if "dark" in window else "light"
+        )
         context.set_default_timeout(90_000)
         opened = context.new_page()
         problems: list[str] = []

@@ -5,13 +5,18 @@ import logging
 import re
 import socket
 import threading
+from contextlib import contextmanager
 from copy import deepcopy
 from pathlib import Path
+from pkgutil import resolve_name
 from unittest.mock import patch
 
+import msgspec
 import pytest
 import uvicorn
 from playwright.sync_api import expect
+from rich.filesize import decimal
+from tests.compat.ui.contrast import faint_texts
 
 import raylite
 from raylite.actors.ports.listing import fetch_database_page
@@ -21,10 +26,7 @@ from raylite.router.cli.ui.serving import build_asgi_app
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
-pytestmark = [
-    pytest.mark.timeout(600),
-    pytest.mark.parametrize("page", [(1440, 900, "light")], ids=["wide"], indirect=True),
-]
+pytestmark = pytest.mark.timeout(600)
 
 BIG = 2**53 + 1
 SHOP = """
@@ -33,6 +35,7 @@ WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < 2999)
 INSERT INTO customers SELECT i + 1, 'customer ' || i, CASE i % 3 WHEN 0 THEN '<b id=mark>vip</b>' WHEN 1 THEN '' END,
     1.25 * i, x'6162' FROM n;
 CREATE TABLE orders (id INTEGER PRIMARY KEY, customer INTEGER NOT NULL REFERENCES customers (id), qty DEFAULT 1);
+INSERT INTO orders VALUES (1, 2500, 3), (2, 17, 1);
 CREATE INDEX orders_by_customer ON orders (customer);
 CREATE TABLE mixed (k INTEGER PRIMARY KEY, v UNIQUE) WITHOUT ROWID;
 INSERT INTO mixed VALUES (1, 1), (2, 'two'), (3, 3.5), (9007199254740992, 'even'), (9007199254740993, 'odd');
@@ -42,13 +45,19 @@ CREATE VIEW rich AS SELECT name, balance FROM customers WHERE balance > 3000
 """
 
 
+def fetch_status(viewed):
+    # CPython's `tuple(generator)` can fail if another thread calls `gc.get_objects` while the generator blocks.
+    actors = [one for name in {"shop", *viewed} for one in raylite.connect(name).info().actors]
+    return SystemStatus(tuple(deepcopy(actors)), (), 0)
+
+
 @pytest.fixture(scope="module")
 def address():
-    with raylite.local(), patch("raylite.router.cli.status.insights.call", process.peers.call):
+    with raylite.local():
         shop = raylite.connect("shop", create=True)
         shop.exec(SHOP)
         monitor = SystemMonitor(
-            lambda _: SystemStatus(deepcopy(shop.info().actors), (), 0),
+            fetch_status,
             lambda pattern, limit, after: background.run(
                 fetch_database_page(process.peers.call, pattern, after=after, limit=limit)
             ),
@@ -74,7 +83,8 @@ def shop(page, address, caplog):
     page.goto(f"{address}/database/shop?key=key")
     expect(cell(page, "primary")).to_be_visible()
     yield raylite.connect("shop")
-    assert not [one.getMessage() for one in caplog.get_records("call") if one.levelno >= logging.ERROR]
+    records = (*caplog.get_records("setup"), *caplog.get_records("call"))
+    assert not [one.getMessage() for one in records if one.levelno >= logging.ERROR]
 
 
 @pytest.fixture
@@ -101,6 +111,44 @@ def choose(page, label, option):
     expect(page.get_by_role("listbox")).to_be_hidden()
 
 
+def table_link(page, name):
+    links = page.get_by_role("navigation", name="Tables").get_by_role("link")
+    return links.filter(has=page.get_by_text(name, exact=True))
+
+
+def open_table(page, name):
+    table_link(page, name).click()
+    expect(page.get_by_role("heading", name=name, exact=True)).to_be_visible()
+
+
+def open_tab(page, title):
+    page.get_by_role("tab", name=title).click()
+
+
+def shown(page, text):
+    return page.get_by_text(text).filter(visible=True).first
+
+
+def statistic(page, title):
+    return page.get_by_role("group", name=title, exact=True)
+
+
+@contextmanager
+def held(target):
+    """Make calls of a function wait until the block ends."""
+    function, released = resolve_name(target), threading.Event()
+
+    def wait_and_call(*args, **kwargs):
+        assert released.wait(120)
+        return function(*args, **kwargs)
+
+    with patch(target, wait_and_call):
+        try:
+            yield
+        finally:
+            released.set()
+
+
 def expect_first_row(page, column, text):
     expect(page.locator(f'[row-index="0"] [col-id="{column}"]:visible')).to_have_text(text)
 
@@ -119,8 +167,16 @@ def download(page, choice):
     return started.value.suggested_filename, Path(started.value.path()).read_bytes()
 
 
+def write_sql(page, sql):
+    # `fill` selects through the DOM, and the editor drops that selection when its language has loaded.
+    page.locator(".cm-content").press("Control+a")
+    page.keyboard.press("Delete")
+    page.keyboard.insert_text(sql)
+    expect(page.locator(".cm-content")).to_have_text(sql)
+
+
 def run_sql(page, sql):
-    page.locator(".cm-content").fill(sql)
+    write_sql(page, sql)
     page.keyboard.press("Control+Enter")
 
 
@@ -139,6 +195,8 @@ def test_sorting_filtering_and_download_cover_all_rows(page, shop, screenshot):
     expect_first_row(page, 3, "3623.75")
     click(page, "Last page")
     expect_first_row(page, 3, "123.75")
+    expect(page.get_by_role("combobox", name="Column")).to_be_hidden()
+    click(page, "Filter")
     choose(page, "Column", "note")
     choose(page, "Operator", "is NULL")
     click(page, "Add filter")
@@ -151,25 +209,19 @@ def test_sorting_filtering_and_download_cover_all_rows(page, shop, screenshot):
     assert lines[1].startswith("3000,customer 2999,,3748.75,")
     page.locator(".q-chip__icon--remove").click()
     expect(page.get_by_text(re.compile("Rows 1.100 of 3,000"))).to_be_visible()
-    choose(page, "Table", "rich")
+    open_table(page, "rich")
     expect(page.get_by_text(re.compile("Rows 1.100 of 599"))).to_be_visible()
     expect(page.get_by_role("button", name="Add row")).to_be_disabled()
-    choose(page, "Table", "unusable")
+    open_table(page, "unusable")
     expect(page.get_by_text("no such table: main.gone")).to_be_visible()
-    choose(page, "Table", "orders")
+    open_table(page, "orders")
     expect(page.get_by_role("columnheader", name="qty")).to_be_visible()
-    choose(page, "Table", "customers")
-    page.set_viewport_size({"width": 360, "height": 740})
-    page.emulate_media(color_scheme="dark")
-    expect(cell(page, "customer 0")).to_be_visible()
-    screenshot("narrow")
-    assert page.evaluate("document.documentElement.scrollWidth") <= 360
 
 
 def test_rows_are_edited_added_and_deleted(page, shop, screenshot):
     page.get_by_role("tab", name="Tables").click()
     expect(cell(page, "customer 0")).to_be_visible()
-    choose(page, "Table", "mixed")
+    open_table(page, "mixed")
     expect(cell(page, str(BIG))).to_be_visible()
     edit(page, "odd", "NULL")
     expect(cell(page, "NULL")).to_have_class(re.compile("cell-null"))
@@ -214,8 +266,8 @@ def test_sql_schema_and_queries(page, shop, screenshot):
     expect(cell(page, "customer 909")).to_be_hidden()
     page.get_by_role("tab", name="Schema").click()
     expect(cell(page, "avatar")).to_be_visible()
-    choose(page, "Table", "made")
-    choose(page, "Table", "orders")
+    open_table(page, "made")
+    open_table(page, "orders")
     expect(page.get_by_text("CREATE INDEX orders_by_customer")).to_be_visible()
     screenshot("schema")
     assert download(page, "Database as SQLite file")[1].startswith(b"SQLite format 3")
@@ -227,11 +279,9 @@ def test_sql_schema_and_queries(page, shop, screenshot):
     expect(page.get_by_text("pragma_table_list")).to_have_count(0)
     screenshot("queries")
     page.get_by_role("tab", name="Overview").click()
-    screenshot("database")
     page.get_by_role("link", name="raylite").click()
     expect(cell(page, "shop")).to_be_visible()
-    screenshot("overview")
-    cell(page, "shop").click()
+    page.get_by_role("link", name="shop").click()
     page.wait_for_url("**/database/shop")
 
 
@@ -241,7 +291,7 @@ def test_bookmark_can_be_browsed_compared_restored_and_undone(page, shop, screen
     shop.exec("UPDATE notes SET text = 'changed' WHERE text = 'first'; INSERT INTO notes VALUES ('third')")
     page.get_by_role("tab", name="Tables").click()
     expect(cell(page, "customer 0")).to_be_visible()
-    choose(page, "Table", "notes")
+    open_table(page, "notes")
     expect(cell(page, "third")).to_be_visible()
     page.get_by_label("As of").fill(session.bookmark)
     page.keyboard.press("Enter")
@@ -250,7 +300,7 @@ def test_bookmark_can_be_browsed_compared_restored_and_undone(page, shop, screen
     page.get_by_role("tab", name="Time travel").click()
     point = page.get_by_label("Time (UTC) or bookmark")
     expect(point).not_to_be_empty()
-    choose(page, "Table", "notes")
+    open_table(page, "notes")
     click(page, "Compare with now")
     expect(page.get_by_text("0 rows deleted, 0 added, 0 changed")).to_be_visible()
     newest = point.input_value()
@@ -275,3 +325,234 @@ def test_bookmark_can_be_browsed_compared_restored_and_undone(page, shop, screen
     click(page, "Fork")
     page.wait_for_url("**/database/earlier")
     assert raylite.connect("earlier").prepare("SELECT count(*) AS n FROM notes").first("n") == 2
+
+
+def test_url_holds_the_tab_and_the_table(page, shop, address):
+    expect(table_link(page, "customers")).to_have_text("customers3,000")
+    expect(table_link(page, "rich")).to_have_text("richview")
+    open_table(page, "mixed")
+    open_tab(page, "Schema")
+    expect(page).to_have_url(f"{address}/database/shop?tab=schema&table=mixed")
+    expect(cell(page, "UNIQUE")).to_be_visible()
+    page.go_back()
+    expect(cell(page, "even")).to_be_visible()
+    page.go_forward()
+    page.reload()
+    expect(cell(page, "UNIQUE")).to_be_visible()
+    expect(table_link(page, "mixed")).to_have_attribute("aria-current", "page")
+    expect(page.locator("nav [aria-current]")).to_have_count(1)
+    page.get_by_label("Find a table").fill("ORD")
+    expect(page.locator("nav a")).to_have_text(["orders2"])
+    click(page, "List of tables")
+    expect(page.locator("nav a")).not_to_be_in_viewport()
+    page.goto(f"{address}/database/shop?tab=tables&key=key&table=orders")
+    expect(page.get_by_role("columnheader", name="qty")).to_be_visible()
+    expect(page).to_have_url(f"{address}/database/shop?tab=tables&table=orders")
+
+
+def test_stale_url_says_what_is_missing(page, shop, address):
+    for path, text in {
+        "shop?tab=unknown": "Usage by region",
+        "shop?tab=tables&table=dropped": "no such table: dropped",
+        "shop?tab=tables&table=orders&column=dropped&operator=%3D&value=1": "no such column",
+        "shop?tab=tables&at=never": "The table could not be read.",
+    }.items():
+        page.goto(f"{address}/database/{path}")
+        expect(shown(page, text)).to_be_visible()
+    page.get_by_label("As of").fill("")
+    page.keyboard.press("Enter")
+    expect(cell(page, "customer 0")).to_be_visible()
+
+
+def test_foreign_key_links_to_its_parent_row(page, shop):
+    open_tab(page, "SQL")
+    write_sql(page, "SELECT 'kept'")
+    open_table(page, "orders")
+    expect(page.get_by_role("columnheader", name="id INTEGER · PK")).to_be_visible()
+    expect(page.get_by_role("columnheader", name="customer INTEGER · FK customers")).to_be_visible()
+    edit(page, re.compile("^2500"), "2600")
+    cell(page, re.compile("^2600")).get_by_role("link", name="Open the row in customers").click()
+    expect_first_row(page, 1, "customer 2599")
+    expect(shown(page, "id = 2600")).to_be_visible()
+    expect(shown(page, re.compile("Rows 1.1 of 1$"))).to_be_visible()
+    page.go_back()
+    expect(page.get_by_role("columnheader", name="qty")).to_be_visible()
+    open_tab(page, "SQL")
+    expect(page.locator(".cm-content")).to_have_text("SELECT 'kept'")
+
+
+def test_editor_completes_tables_and_columns(page, shop, screenshot):
+    odd = "z <i>&#'é"
+    open_tab(page, "SQL")
+    run_sql(page, f'CREATE TABLE "{odd}" (a)')
+    expect(table_link(page, odd)).to_have_text(f"{odd}0")
+    editor = page.locator(".cm-content")
+    for before, typed, completed in [
+        ("SELECT * FROM ", "z", f'"{odd}"'),
+        ("SELECT * FROM customers WHERE ", "bal", "balance"),
+        ("select * from ", "cus", "customers"),
+    ]:
+        write_sql(page, before)
+        page.keyboard.type(typed)
+        expect(page.get_by_role("option").first).to_contain_text(completed.strip('"'))
+        screenshot("completion")
+        assert not faint_texts(page)
+        page.get_by_role("option").first.click()
+        expect(editor).to_have_text(before + completed)
+    open_table(page, odd)
+    page.reload()
+    expect(page.get_by_role("columnheader", name="a", exact=True)).to_be_visible()
+
+
+def test_loading_differs_from_no_data(page, shop, screenshot):
+    with held("raylite.Database.usage"):
+        page.reload()
+        expect(statistic(page, "Size")).to_contain_text("Loading…")
+        expect(page.locator(".nicegui-aggrid").first).to_contain_text("Loading…")
+        expect(shown(page, re.compile("No (rows|usage|tables)", re.IGNORECASE))).to_be_hidden()
+        expect(table_link(page, "orders")).to_be_visible()
+        screenshot("loading")
+    expect(statistic(page, "Size")).to_contain_text("kB")
+    grid = page.locator(".ag-overlay:visible")
+    for tab, function in {
+        "Tables": "tables_tab.fetch_rows",
+        "Schema": "schema_tab.read_table_schema",
+        "Queries": "queries_tab.fetch_query_insights",
+    }.items():
+        with held(f"raylite.router.cli.ui.{function}"):
+            open_tab(page, tab)
+            expect(grid).to_have_text("Loading…")
+        expect(grid.get_by_text("Loading…")).to_be_hidden()
+    open_tab(page, "Time travel")
+    expect(page.get_by_label("Time (UTC) or bookmark")).not_to_be_empty()
+    with held("raylite.router.cli.ui.time_travel_tab.diff_table_versions"):
+        click(page, "Compare with now")
+        expect(grid).to_have_text("Comparing…")
+    expect(grid).to_have_text("No differences")
+
+
+def test_database_is_created_and_its_replication_switched(page, shop):
+    page.get_by_role("link", name="raylite").click()
+    click(page, "Create database")
+    for name, problem in {"shop": "exists", "no spaces": "letters"}.items():
+        page.get_by_label("Name", exact=True).fill(name)
+        click(page, "Create")
+        expect(page.get_by_role("dialog")).to_contain_text(problem)
+    switch = page.get_by_role("switch", name="Read replication")
+    page.get_by_label("Name", exact=True).fill("fresh")
+    switch.click()
+    click(page, "Create")
+    page.wait_for_url("**/database/fresh")
+    fresh = raylite.connect("fresh")
+    expect(shown(page, "No replicas")).to_be_visible()
+    assert fresh.info().replicas == ()
+    switch.click()
+    expect(shown(page, "Replicas in")).to_be_visible()
+    switch.click()
+    click(page, "Cancel")
+    expect(switch).to_be_checked()
+    assert fresh.info().region in fresh.info().replicas
+    switch.click()
+    click(page, "Turn off")
+    expect(shown(page, "No replicas")).to_be_visible()
+    expect(switch).not_to_be_checked()
+    assert fresh.info().replicas == ()
+    open_tab(page, "Tables")
+    expect(shown(page, "This database has no tables.")).to_be_visible()
+
+
+def test_overview_shows_size_limits_and_usage(page, shop, address, screenshot):
+    tenant = raylite.connect("tenant", create=True)
+    tenant.exec("CREATE TABLE t (a)")
+    tenant.prepare("INSERT INTO t VALUES (?)").run_many([[number] for number in range(1234)])
+    tenant.set_limits(max_bytes=1_000_000, read_only=True, protected=True)
+    usage, region = tenant.usage(), tenant.info().region
+    assert usage.total.rows_written >= 1234
+    written = f"{usage.total.rows_written:,}"
+    page.goto(f"{address}/database/tenant")
+    size = f"Size{decimal(usage.size_bytes)}{usage.size_bytes / 1e6:.0%} of the 1.0 MB limit"
+    expect(statistic(page, "Size")).to_have_text(size)
+    expect(statistic(page, "Access")).to_have_text("AccessRead-onlyProtected from delete and restore")
+    expect(statistic(page, "Rows written")).to_have_text(f"Rows written{written}Last 24 hours")
+    expect_first_row(page, "Rows written", written)
+    with patch("raylite.Database.usage", side_effect=raylite.DatabaseNotFound("tenant")):
+        click(page, "7 days")
+        expect(shown(page, "The usage could not be read.")).to_be_visible()
+    click(page, "31 days")
+    choose(page, "Measure", "Rows written")
+    expect(shown(page, "Rows written per day (UTC)")).to_be_visible()
+    expect(statistic(page, "Rows written")).to_have_text(f"Rows written{written}Last 31 days")
+    expect(page.locator(".nicegui-echart").first).to_contain_text(region)
+    screenshot("limits")
+    open_table(page, "t")
+    edit(page, "7", "-7")
+    expect(page.get_by_role("alert")).to_contain_text("read-only")
+    assert tenant.prepare("SELECT min(a) FROM t").raw() == [[0]]
+
+
+def test_overview_does_not_query_a_hibernating_database(page, shop, address):
+    idle = raylite.connect("idle", create=True)
+    idle.exec("CREATE TABLE t (a)")
+    before, asleep = idle.usage(), msgspec.structs.replace(idle.info(), asleep=True, actors=())
+    with patch("raylite.Database.info", return_value=asleep):
+        page.goto(f"{address}/database/idle")
+        expect(shown(page, "The database is hibernating.")).to_be_visible()
+        expect(statistic(page, "Size")).to_contain_text(decimal(before.size_bytes))
+        expect(shown(page, "No primary or replica is running")).to_be_visible()
+    assert idle.usage().total == before.total
+    open_tab(page, "Tables")
+    expect(table_link(page, "t")).to_be_visible()
+
+
+def test_contrast_is_measured_as_wcag_defines_it(page):
+    page.set_content(
+        '<p style="color: #767676">enough</p><p style="color: #777">grey</p><p style="opacity: .4">faded</p>'
+        '<div style="background: #5898d4"><p style="color: white">on blue</p></div>'
+    )
+    assert faint_texts(page) == {"grey": 4.48, "faded": 2.85, "on blue": 3.06}
+
+
+@pytest.mark.parametrize("page", ["wide", "wide-dark", "narrow", "narrow-dark"], indirect=True)
+def test_every_view_is_readable_and_fits_the_window(request, page, shop, screenshot):
+    width, problems = page.viewport_size["width"], {}
+
+    def check(view, ready):
+        expect(ready).to_be_visible()
+        screenshot(f"{request.node.callspec.id}-{view}")
+        if faint := faint_texts(page):
+            problems[view] = faint
+        if (needed := page.evaluate("document.documentElement.scrollWidth")) > width:
+            problems[f"width of {view}"] = needed
+
+    expect(page.locator(".nicegui-echart").last).to_contain_text("primary")
+    check("overview", shown(page, "No limit set"))
+    for tab in page.get_by_role("tab").all():
+        expect(tab).to_be_in_viewport(ratio=0.99)
+    expect(page.locator(".q-tabs__arrow:visible")).to_have_count(0)
+    open_tab(page, "Tables")
+    check("tables", cell(page, "customer 0"))
+    if width < 1024:
+        click(page, "List of tables")
+        check("sidebar", table_link(page, "orders"))
+    open_table(page, "orders")
+    click(page, "Filter")
+    check("keys", page.get_by_role("link", name="Open the row").first)
+    click(page, "Add row")
+    click(page, "Add")
+    check("error", shown(page, "NOT NULL constraint failed"))
+    click(page, "Cancel")
+    open_tab(page, "Schema")
+    check("schema", shown(page, "CREATE INDEX"))
+    open_tab(page, "SQL")
+    run_sql(page, "SELECT name, 'text', NULL, CAST(1.5 AS INTEGER) FROM customers -- comment")
+    check("sql", cell(page, "customer 0"))
+    open_tab(page, "Queries")
+    check("queries", page.get_by_role("gridcell", name="customers").first)
+    open_tab(page, "Time travel")
+    check("time-travel", shown(page, "Restore points range"))
+    page.get_by_role("link", name="raylite").click()
+    expect(page.get_by_role("link", name="shop")).to_be_visible()
+    check("home", page.get_by_role("alert").filter(has_text="No fault tolerance"))
+    click(page, "Create database")
+    check("create", shown(page, "Create a database"))
+    assert not problems, str(problems)

@@ -21,6 +21,7 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.text import Text
 from tests.compat.ui.browser import launched
+from tests.compat.ui.contrast import faint_texts
 
 import raylite
 from raylite.router.cli.dataset import DEMO_SCHEMA_SQL, INSERT_CITY_SQL, INSERT_COUNTRY_SQL, cities, countries
@@ -31,13 +32,13 @@ SHANGHAI = 1796236
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Of the system's data."""
+    """Return the system's data directory."""
     return tmp_path_factory.mktemp("system")
 
 
 @pytest.fixture(scope="module")
-def address(folder: Path) -> Iterator[str]:
-    """Of a page over a system with a database that is in use everywhere."""
+def busy_system(folder: Path) -> Iterator[None]:
+    """Run a system with a database that is in use in every region."""
     raylite.init(data_dir=folder, regions="enam,weur,apac")
     world = raylite.connect("world", create=True)
     world.exec(
@@ -49,21 +50,27 @@ def address(folder: Path) -> Iterator[str]:
     users = [threading.Thread(target=use, args=(region, ended)) for region in ("enam", "weur", "apac")]
     for user in users:
         user.start()
-    command = [sys.executable, "-m", "raylite.router.cli.main", "ui", "--port", "0", "--data", str(folder)]
-    page = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
-    assert page.stderr is not None
-    found = next(match[0] for line in page.stderr if (match := re.search(r"http://127\S+", line)))
-    rest = threading.Thread(target=page.stderr.read)
-    rest.start()
-    yield found
-    page.terminate()
-    page.wait(30)
-    rest.join()
-    page.stderr.close()
+    yield
     ended.set()
     for user in users:
-        user.join()
+        user.join(60)
     raylite.shutdown()
+
+
+@pytest.fixture(scope="module")
+def address(busy_system: None, folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Run `raylite ui`, and return the URL that it prints."""
+    command = [sys.executable, "-m", "raylite.router.cli.main", "ui", "--port", "0", "--data", str(folder)]
+    log, until = tmp_path_factory.mktemp("ui") / "stderr", time.monotonic() + 120
+    with log.open("w") as stderr, subprocess.Popen(command, stderr=stderr) as server:
+        try:
+            while not (found := re.search(r"Open (http://127\S+) ", log.read_text())):
+                if server.poll() is not None or time.monotonic() > until:
+                    pytest.fail(f"`raylite ui` did not start: {log.read_text()}")
+                time.sleep(0.1)
+            yield found[1]
+        finally:
+            server.kill()
 
 
 def use(region: str, ended: threading.Event) -> None:
@@ -83,11 +90,16 @@ def picture(request: pytest.FixtureRequest, page: Page, name: str) -> None:
         page.screenshot(path=path)
 
 
+@pytest.mark.parametrize("page", ["wide", "narrow-dark"], indirect=True)
 def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, address: str) -> None:
     page.goto(address)
     expect(page.get_by_text("No fault tolerance: losing one node can lose committed data.")).to_be_visible()
-    page.get_by_role("gridcell", name="world").click()
-    expect(page.get_by_role("gridcell", name="weur")).to_be_visible()
+    page.get_by_role("link", name="world").click()
+    expect(page.get_by_role("gridcell", name="weur").last).to_be_visible()
+    for region in ("apac", "enam", "weur"):
+        expect(page.locator(".nicegui-echart").first).to_contain_text(region)
+        expect(page.locator(".nicegui-echart").nth(1)).to_contain_text(region)
+    assert not faint_texts(page)
     picture(request, page, "copies")
     page.get_by_role("tab", name="Queries").click()
     expect(page.get_by_role("gridcell", name="SELECT name FROM cities WHERE country").first).to_be_visible()
@@ -113,10 +125,22 @@ def test_all_that_the_page_does(request: pytest.FixtureRequest, page: Page, addr
         raylite.connect("dismissed")
     assert raylite.connect(fork).prepare("SELECT count(*) AS n FROM cities").first("n") == 5000
     page.get_by_role("link", name="raylite").click()
+    name = f"new-{request.node.callspec.id}"
+    page.get_by_role("button", name="Create database").click()
+    page.get_by_label("Name", exact=True).fill(name)
+    page.get_by_role("combobox", name="Primary region").click()
+    page.get_by_role("option", name="weur").click()
+    page.get_by_role("button", name="Create", exact=True).click()
+    expect(page.get_by_text("Replicas in apac, enam, weur")).to_be_visible()
+    page.get_by_role("switch", name="Read replication").click()
+    page.get_by_role("button", name="Turn off").click()
+    expect(page.get_by_text("No replicas")).to_be_visible()
+    info = raylite.connect(name).info()
+    assert (info.region, info.replicas) == ("weur", ())
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (160, 50)])
-@pytest.mark.usefixtures("address")
+@pytest.mark.usefixtures("busy_system")
 def test_top_fits_into_the_terminal(
     request: pytest.FixtureRequest, folder: Path, width: int, height: int
 ) -> None:
