@@ -21,6 +21,9 @@ class FakeActor:
     def __init__(self, cluster: FakeCluster, name: str) -> None:
         self._cluster, self._name = cluster, name
 
+    async def usage_reports(self, stored):
+        return []
+
     async def wait_until_started(self) -> None:
         if self._name in self._cluster.silent_followers:
             raise Unreachable(self._name, "it does not respond")

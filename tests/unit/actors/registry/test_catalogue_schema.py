@@ -8,6 +8,7 @@ from tests.unit.catalogue_database import CatalogueDatabase
 
 from raylite.actors.registry.catalogue.catalogue import DeletedDatabase, Tombstone
 from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
+from raylite.policies.database_limits import NO_LIMITS
 from raylite.policies.errors import ConstraintError, OutcomeUnknown, UnsupportedVersion
 from raylite.policies.quorum import Members
 
@@ -92,6 +93,6 @@ def test_tombstone_without_a_placement_can_be_restored(tmp_path):
         return await catalogue.find_last_deleted_database("shop")
 
     assert asyncio.run(case()) == DeletedDatabase(
-        "shop", "weur", "disabled", "auto", "multi-region", "", Tombstone("id", None, 1)
+        "shop", "weur", "disabled", "auto", "multi-region", "", NO_LIMITS, Tombstone("id", None, 1)
     )
     database.engine.close()
