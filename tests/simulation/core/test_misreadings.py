@@ -172,7 +172,7 @@ MISREADINGS = [
         Cores(primary=mutant_leaders.KeepsToTheMembersItWasTold),
         steered(steering.stale_hint),
         Checker.ORDER,
-        seed=13,
+        seed=14,
     ),
     Misreading(
         "a replica publishes by number instead of digest",
