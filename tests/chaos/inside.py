@@ -39,9 +39,9 @@ def install() -> None:
     """In a worker: everything."""
     world = World(Path(os.environ[FOLDER_VARIABLE]))
 
-    def named(name: str, region: str, key: bytes) -> Identity:
+    def named(name: str, region: str, key: bytes, **options) -> Identity:
         world.me = world.me or name  # a guest meets the rules of its host
-        return Identity(name, region, key)
+        return Identity(name, region, key, **options)
 
     _put(service, Identity=named, connect=dialling(world))
     _put(machine, current_machine=WrongClocks(world))
