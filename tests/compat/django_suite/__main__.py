@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 
@@ -84,8 +83,7 @@ def main() -> int:
         version = django.get_version()
         source = ["--no-binary=django", "--no-deps", "--quiet", f"--dest={folder}", f"django=={version}"]
         subprocess.run([sys.executable, "-m", "pip", "download", *source], check=True)
-        with tarfile.open(next(Path(folder).glob("*.tar.gz"))) as archive:
-            archive.extractall(folder, filter="data")
+        subprocess.run(["tar", "-xzf", next(Path(folder).glob("*.tar.gz")), "-C", folder], check=True)
         tests = Path(folder) / f"django-{version}" / "tests"
         there = {one.parent.name for one in tests.glob("*/__init__.py")}
         labels = sys.argv[1:] or sorted(there - NO_DATABASE)
