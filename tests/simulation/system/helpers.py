@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any
 
 from tests.simulation.system.room import Scenario, play
@@ -11,7 +12,7 @@ from tests.simulation.system.system import Driver, System
 
 from raylite.actors.follower.follower import Follower
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import primary_actor_name
+from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.statements import AsyncPast
 
@@ -81,3 +82,33 @@ def give_up(system: System, follower: str, database: str) -> None:
     assert logs
     log = logs._logs_by_database[database]  # pyright: ignore[reportPrivateUsage]
     logs._apply_effects(log, log._discard_corrupt_log())  # pyright: ignore[reportPrivateUsage]
+
+
+async def replace_primary(system, driver, database, event):
+    """Cause an event that stops the primary of "shop", and return the database's handle afterwards."""
+    name = primary_actor_name("shop")
+    call = partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0)
+    actor, first = system.find(name)
+    match event:
+        case "crash":
+            system.kill(actor.name)
+        case "move":
+            await database.move("weur")
+        case "placement":
+            await database.set_placement("shared" if actor.name == name else "dedicated")
+        case "undelete":
+            await call("delete", "shop")
+            await call("undelete", "shop")
+            database = await driver.connect("shop")
+        case "drain":
+            await call("start_node_drain", actor.node.name)
+            await asyncio.sleep(30)
+        case "recovery":
+            await database.span()
+            for one in core_of(system).members.current[:3]:
+                give_up(system, one.follower, database.asker.database_id)
+            await call("recover", "shop", ())
+        case _:
+            assert event == "hibernation"
+    await until(lambda: system.service(name) is not first)
+    return database

@@ -1,10 +1,9 @@
 """A database keeps its limits through every event that gives it a new primary."""
 
 import asyncio
-from functools import partial
 
 import pytest
-from tests.simulation.system.helpers import core_of, give_up, insert, rows, until, used
+from tests.simulation.system.helpers import insert, replace_primary, rows, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
@@ -23,34 +22,16 @@ async def check_read_only(database):
 
 
 @placements
-@pytest.mark.parametrize("event", ["crash", "hibernation", "move", "placement", "undelete", "recovery"])
+@pytest.mark.parametrize(
+    "event", ["crash", "hibernation", "move", "placement", "undelete", "drain", "recovery"]
+)
 def test_limits_survive(event, placement):
     async def use(system, driver):
-        call, database = (
-            partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0),
-            await prepared(driver, "shop"),
-        )
+        database = await prepared(driver, "shop")
         await insert(database, 1)
         await database.set_limits(max_bytes=100_000, read_only=True)
         await check_read_only(database)
-        first = system.service(PRIMARY)
-        match event:
-            case "crash":
-                system.kill(system.find(PRIMARY)[0].name)
-            case "move":
-                await database.move("weur")
-            case "placement":
-                await database.set_placement("shared" if placement == "dedicated" else "dedicated")
-            case "undelete":
-                await call("delete", "shop")
-                await call("undelete", "shop")
-                database = await driver.connect("shop")
-            case "recovery":
-                await database.span()
-                for one in core_of(system).members.current[:3]:
-                    give_up(system, one.follower, database.asker.database_id)
-                await call("recover", "shop", ())
-        await until(lambda: system.service(PRIMARY) is not first)
+        database = await replace_primary(system, driver, database, event)
         assert await rows(database) == [1]
         await check_read_only(database)
         assert await database.set_limits(read_only=False) == DatabaseLimits(100_000)

@@ -1,10 +1,9 @@
 """Usage is exact after planned events, and a crash loses only what was not collected."""
 
 import asyncio
-from functools import partial
 
 import pytest
-from tests.simulation.system.helpers import insert_many, rows, until, used
+from tests.simulation.system.helpers import insert_many, replace_primary, rows, used
 from tests.simulation.system.workload import prepared
 
 from raylite.policies import limits
@@ -22,25 +21,9 @@ async def inserts(database):
 @pytest.mark.parametrize("event", ["hibernation", "move", "placement", "undelete", "drain"])
 def test_planned_event_loses_nothing(event, placement):
     async def use(system, driver):
-        call, database = (
-            partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0),
-            await prepared(driver, "shop"),
-        )
+        database = await prepared(driver, "shop")
         await insert_many(database, range(5))
-        actor, first = system.find(PRIMARY)
-        match event:
-            case "move":
-                await database.move("weur")
-            case "placement":
-                await database.set_placement("shared" if placement == "dedicated" else "dedicated")
-            case "undelete":
-                await call("delete", "shop")
-                await call("undelete", "shop")
-                database = await driver.connect("shop")
-            case "drain":
-                await call("start_node_drain", actor.node.name)
-                await asyncio.sleep(30)
-        await until(lambda: system.service(PRIMARY) is not first)
+        database = await replace_primary(system, driver, database, event)
         assert await inserts(database) == 5
         assert (await database.info()).asleep == (event == "hibernation")
         await insert_many(database, range(5, 8))
