@@ -1,15 +1,17 @@
 """A database keeps its limits through every event that gives it a new primary."""
 
 import asyncio
+from functools import wraps
 
 import pytest
-from tests.simulation.system.helpers import insert, replace_primary, rows, used
+from tests.simulation.system.helpers import core_of, insert, replace_primary, rows, until, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
+from raylite.actors.registry.registry import Registry
 from raylite.policies.config import Config
 from raylite.policies.database_limits import DatabaseLimits, VersionedLimits
-from raylite.policies.errors import StatementError, Unreachable
+from raylite.policies.errors import NotAllowed, StatementError, Unreachable
 from raylite.policies.system import REGISTRY_ACTOR_NAME
 
 PRIMARY = "primary:shop"
@@ -90,3 +92,50 @@ def test_group_commit_keeps_the_limit():
         assert 90_000 < found.meta.size_after <= 100_000
 
     used(use)
+
+
+def test_restarted_primary_waits_for_its_current_limits(monkeypatch):
+    current_limits = Registry.current_limits
+
+    @wraps(current_limits)
+    async def slowly(self, database_id):
+        await asyncio.sleep(1.5)
+        return await current_limits(self, database_id)
+
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        bookmark = (await database.span()).newest
+        await database.set_limits(read_only=True)
+        await replace_primary(system, driver, database, "crash")
+        await rows(database)
+        await check_read_only(database)
+        await database.set_limits(read_only=False, protected=True)
+        await replace_primary(system, driver, database, "crash")
+        await until(lambda: core_of(system))
+        with pytest.raises(NotAllowed, match="protected"):
+            await database.restore(bookmark)
+
+    monkeypatch.setattr(Registry, "current_limits", slowly)
+    used(use, config=Config(placement="dedicated"))
+
+
+def test_restarted_primary_opens_without_the_registry_and_gets_its_limits_later(monkeypatch):
+    current_limits, is_reachable = Registry.current_limits, False
+
+    @wraps(current_limits)
+    async def if_reachable(self, database_id):
+        await asyncio.sleep(0 if is_reachable else 60)
+        return await current_limits(self, database_id)
+
+    async def use(system, driver):
+        nonlocal is_reachable
+        database = await prepared(driver, "shop")
+        await database.set_limits(read_only=True)
+        await replace_primary(system, driver, database, "crash")
+        assert await rows(database) == []
+        is_reachable = True
+        await asyncio.sleep(5)
+        await check_read_only(database)
+
+    monkeypatch.setattr(Registry, "current_limits", if_reachable)
+    used(use, config=Config(placement="dedicated"))

@@ -6,8 +6,12 @@ import pytest
 from tests.simulation.system.helpers import insert_many, replace_primary, rows, used
 from tests.simulation.system.workload import prepared
 
+from raylite.actors.registry.usage import collector
+from raylite.actors.registry.usage.collector import UsageCollector
 from raylite.policies import limits
 from raylite.policies.config import Config
+from raylite.policies.errors import Overloaded
+from raylite.policies.features.usage import DAY_SECONDS
 from raylite.policies.system import REGISTRY_ACTOR_NAME
 
 PRIMARY = "primary:shop"
@@ -64,4 +68,27 @@ def test_reads_count_where_they_were_served_and_idleness_writes_nothing(placemen
         await asyncio.sleep(2 * limits.USAGE_COLLECTION_SECONDS)
         assert catalogue.position == before
 
+    used(use, config=Config(placement=placement))
+
+
+def test_registry_deletes_expired_usage_by_itself(placement, monkeypatch):
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        assert (await database.usage()).hours
+        with monkeypatch.context() as patch:
+            now = UsageCollector._current_hour
+            patch.setattr(UsageCollector, "_current_hour", lambda self: now(self) + 32 * DAY_SECONDS)
+            await asyncio.sleep(limits.USAGE_COLLECTION_SECONDS + 5)
+        assert not (await database.usage()).hours
+
+    used(use, config=Config(placement=placement))
+
+
+def test_too_many_readers_are_rejected(placement, monkeypatch):
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        found = await asyncio.gather(*(database.usage() for _ in range(10)), return_exceptions=True)
+        assert {type(one) for one in found} == {type(await database.usage()), Overloaded}
+
+    monkeypatch.setattr(collector, "_MAX_WAITING_READERS", 2)
     used(use, config=Config(placement=placement))

@@ -107,3 +107,19 @@ def test_outbox_keeps_the_newest_hours_until_they_are_confirmed(monkeypatch):
     assert [(one.hour, one.requests) for one in report.samples] == [(HOUR, 2), (2 * HOUR, 1)]
     assert outbox.reports(ReportId("an earlier process", 9)) == [report]
     assert outbox.reports(report.id) == []
+
+
+def test_outbox_repeats_a_report_whose_response_was_lost():
+    counter = meter.UsageMeter(outbox := UsageOutbox(), "id", "enam", "primary")
+    run(counter)
+    (stored,) = outbox.reports(ReportId())
+    run(counter)
+    (lost,) = outbox.reports(stored.id)
+    assert outbox.reports(stored.id) == [lost]
+
+
+def test_late_report_of_a_former_primary_does_not_replace_the_size(catalogue):
+    for source, size, resized_us in (("new", 4096, 2), ("former", 8192, 1)):
+        sample = UsageSample("id", NOW, "enam", "primary", last_size=size, resized_us=resized_us)
+        asyncio.run(store_report(catalogue, UsageReport(ReportId(source, 1), [sample]), NOW, 3))
+    assert read(catalogue, "hours", "latest_size") == [(4096,)]
