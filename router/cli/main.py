@@ -38,6 +38,7 @@ from raylite.router.cli.commands.transfer import export, import_file_command
 from raylite.router.cli.commands.usage import usage
 from raylite.router.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
 from raylite.router.cli.printing import output
+from raylite.router.cli.printing.escaping import escape_unencodable_characters
 
 COMMANDS_BY_HELP_HEADING: Final = {
     "Start and stop": (up, down, demo),
@@ -142,10 +143,8 @@ def main() -> None:
 
     Most commands accept --json to print JSON, and --data DIR to use a data directory other than ~/.raylite.
     """
-    if isinstance(
-        sys.stdout, io.TextIOWrapper
-    ):  # a value may hold characters that the locale's encoding lacks
-        sys.stdout.reconfigure(errors="backslashreplace")
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        escape_unencodable_characters(sys.stdout)
 
 
 if __name__ == "__main__":

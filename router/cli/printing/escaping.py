@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import codecs
+import io
+import json
 import re
 from typing import Final
 
@@ -26,6 +29,17 @@ def escape_keeping_newlines(text: str) -> str:
 def escape_json_for_terminal(document: str) -> str:
     """Escape the control characters that JSON allows in strings. The document's value does not change."""
     return _JSON_CONTROL_CHAR_REGEX.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
+
+
+def escape_unencodable_characters(stream: io.TextIOWrapper) -> None:
+    """Make a stream escape the characters that its encoding lacks. It uses JSON's escapes, so JSON stays valid."""
+    codecs.register_error("raylite-json", _json_escape)
+    stream.reconfigure(errors="raylite-json")
+
+
+def _json_escape(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeEncodeError)
+    return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
 
 def _backslash_escape(match: re.Match[str]) -> str:

@@ -67,3 +67,12 @@ def test_follow_prints_each_event_once_across_rotations_and_partial_lines(tmp_pa
 
 def test_missing_log_is_an_error(tmp_path):
     assert f"cannot read the log {tmp_path}" in refusal("logs", "--data", tmp_path)
+
+
+def test_json_is_valid_if_the_locale_lacks_a_character(tmp_path, monkeypatch):
+    event = {"text": "Zoë 中 🙂"}
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs/raylite.jsonl").write_text(json.dumps(event) + "\n")
+    monkeypatch.setenv("PYTHONIOENCODING", "ascii")
+    command = [sys.executable, "-m", "raylite.router.cli.main", "logs", "--data", tmp_path, "--json"]
+    assert json.loads(subprocess.check_output(command, timeout=90)) == event
