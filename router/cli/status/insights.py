@@ -44,11 +44,11 @@ def fetch_query_insights(
 
 
 def rank_statements(statements: Iterable[StatementUsage], by: str, count: int) -> list[QueryInsight]:
-    """Return the top `count` statements by the measure `by`, without the EXPLAINs that this module runs."""
+    """Return the top `count` statements by the measure `by`, without those that this module runs."""
     found = [
         QueryInsight(one.runs, one.ms, one.slowest_ms, one.rows_read, one.rows_written, one.returned, one.sql)
         for one in statements
-        if not one.sql.upper().startswith("EXPLAIN")
+        if not one.sql.upper().startswith("EXPLAIN") and one.sql != _READ_SCHEMA_SQL
     ]
     return sorted(found, key=attrgetter(by), reverse=True)[:count]
 

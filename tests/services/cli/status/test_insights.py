@@ -5,10 +5,12 @@ import re
 import pytest
 from tests.services.python_system import PythonSystem
 
+import raylite
 from raylite import StatementUsage
 from raylite.router.cli.status.indexes import suggest_indexes
 from raylite.router.cli.status.insights import (
     add_scans_and_index_suggestions,
+    fetch_query_insights,
     rank_statements,
 )
 
@@ -39,6 +41,15 @@ def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonS
         "",
     )
     assert [one.text for one in rank_statements(statements, "runs", 1)] == [single]
+
+
+def test_insights_leave_out_their_own_queries():
+    with raylite.local():
+        database = raylite.connect("shop", create=True)
+        statements = ["CREATE TABLE t (a)", "SELECT * FROM t"]
+        database.batch(statements)
+        for _ in range(2):
+            assert sorted(one.text for one in fetch_query_insights("shop")) == statements
 
 
 SCHEMA = [
