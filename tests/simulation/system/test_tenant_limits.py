@@ -113,7 +113,7 @@ def test_restarted_primary_waits_for_its_current_limits(monkeypatch):
         await replace_primary(system, driver, database, "crash")
         await until(lambda: core_of(system))
         with pytest.raises(NotAllowed, match="protected"):
-            await database.restore(bookmark)
+            await driver.peers.call(PRIMARY, "restore", database.asker.database_id, bookmark)
 
     monkeypatch.setattr(Registry, "current_limits", slowly)
     used(use, config=Config(placement="dedicated"))
