@@ -33,6 +33,17 @@ def until(condition, what, seconds=START_SECONDS):
     return result
 
 
+def printed_lines(output):
+    """Return a driver's lines without the warnings that Ray can print between them at any time."""
+    return [line for line in output.splitlines() if "(raylet)" not in line]
+
+
+def printed_object(output):
+    """Return the one JSON object that a driver printed. Ray's warnings can have several lines."""
+    (line,) = (line for line in output.splitlines() if line.startswith("{"))
+    return json.loads(line)
+
+
 def is_alive(process):
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE

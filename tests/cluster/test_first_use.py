@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.cluster.ray_processes import printed_lines
 
 PROGRAM = """
 import sys
@@ -104,4 +105,4 @@ def test_the_first_of_many_tasks_starts_the_system_and_the_others_join_it(tmp_pa
 def test_a_cluster_goes_on_with_the_files_of_one_process_and_the_other_way_round(tmp_path: Path) -> None:
     command = [sys.executable, "-c", LOCAL_FIRST, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
-    assert done.stdout.splitlines() == ["[1]", "[1, 2]", "[1, 2, 3]", "[1, 2, 3, 4]"], done.stderr[-3000:]
+    assert printed_lines(done.stdout) == ["[1]", "[1, 2]", "[1, 2, 3]", "[1, 2, 3, 4]"], done.stderr[-3000:]

@@ -14,7 +14,7 @@ import time
 from collections import Counter
 
 import pytest
-from tests.cluster.ray_processes import RayProcesses, until
+from tests.cluster.ray_processes import RayProcesses, printed_object, until
 
 from raylite.policies import limits
 from raylite.policies.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
@@ -115,7 +115,7 @@ class Scenario:
     def check_data(self):
         """Every acknowledged write is there, none is there twice, and a new database works."""
         self.cluster.kill("callers")
-        rows = json.loads(self.cluster.python("-c", DUMP).stdout.splitlines()[-1])
+        rows = printed_object(self.cluster.python("-c", DUMP).stdout)
         stored = Counter((name, caller, n) for name, found in rows.items() for caller, n in found)
         acknowledged = {
             (WRITERS[one["caller"]], one["caller"], one["n"])

@@ -6,7 +6,7 @@ import json
 import shutil
 
 import pytest
-from tests.cluster.ray_processes import ROOT, RayProcesses
+from tests.cluster.ray_processes import ROOT, RayProcesses, printed_object
 
 FIRST_JOB = """
 import json, sys, ray, raylite
@@ -34,7 +34,7 @@ def start_with(tmp_path, runtime_env):
     with RayProcesses(tmp_path) as cluster:
         cluster.start_head()
         first = cluster.python("-c", FIRST_JOB, json.dumps(runtime_env))
-        return first.stderr, json.loads(cluster.python("-c", SECOND_JOB).stdout.splitlines()[-1])
+        return first.stderr, printed_object(cluster.python("-c", SECOND_JOB).stdout)
 
 
 def test_actors_drop_the_jobs_files_and_keep_its_variables(tmp_path):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 
@@ -10,7 +9,7 @@ import psutil
 import pytest
 from ray._common.utils import get_system_memory
 from ray._private.utils import get_used_memory
-from tests.cluster.ray_processes import RayProcesses, is_alive, until
+from tests.cluster.ray_processes import RayProcesses, is_alive, printed_object, until
 
 HEADROOM_BYTES = 5_000_000_000
 """Room for Ray, raylite and the user's actor. Ray frees up to 3 GB at a time, and the actor must exceed that."""
@@ -88,7 +87,7 @@ def test_ray_kills_the_users_actor_and_no_database(cluster):
     scores = {Path(f"/proc/{one.pid}/oom_score_adj").read_text() for one in before.values()}
     assert scores == {Path("/proc/self/oom_score_adj").read_text()}
 
-    result = json.loads(cluster.python("-c", HOG).stdout.splitlines()[-1])
+    result = printed_object(cluster.python("-c", HOG).stdout)
 
     print(result, "killed:", [name for name, process in before.items() if not is_alive(process)])
     assert result["ended"] in ("OutOfMemoryError", "ActorDiedError")

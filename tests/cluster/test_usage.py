@@ -1,11 +1,11 @@
 """A known workload from Python and HTTP has exactly its usage, across a restart of the whole system."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from tests.cluster.ray_processes import printed_object
 
 HOSTED = 200
 PROGRAM = """
@@ -67,5 +67,6 @@ def test_usage_of_a_known_workload_is_exact(tmp_path):
         size = writes + 2 + 2 * returned + 3 * session_reads
         return [2 + session_reads, writes, 1 + returned, 2 + 2 * (2 * inserts + 1), size, 8192]
 
-    report = next(line for line in done.stdout.splitlines() if line.startswith("{"))
-    assert json.loads(report) == {f"tenant-{number}": expected(number) for number in range(HOSTED + 1)}
+    assert printed_object(done.stdout) == {
+        f"tenant-{number}": expected(number) for number in range(HOSTED + 1)
+    }

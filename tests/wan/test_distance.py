@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import statistics
 import subprocess
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
+from tests.cluster.ray_processes import printed_object
 from tests.wan.network import Network
 from tests.wan.nodes import Nodes
 
@@ -58,7 +58,9 @@ def use(nodes: Nodes, seconds: float) -> dict[str, subprocess.Popen[str]]:
 
 def ended(nodes: Nodes, users: dict[str, subprocess.Popen[str]]) -> dict[str, Any]:
     """What they say, which must be in the database, and in order."""
-    said: dict[str, Any] = {one: json.loads(user.communicate(timeout=120)[0]) for one, user in users.items()}
+    said: dict[str, Any] = {
+        one: printed_object(user.communicate(timeout=120)[0]) for one, user in users.items()
+    }
     rows = nodes.raylite("execute", "shop", "--command", "SELECT region, n FROM t")[0]["results"]
     for region, one in said.items():
         held = [row["n"] for row in rows if row["region"] == region]

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.cluster.ray_processes import printed_lines
 
 import raylite
 from raylite import dbapi
@@ -263,7 +264,7 @@ with TestClient(app) as client:
 def test_fastapi_with_sqlmodel_and_an_async_engine(database: raylite.Database) -> None:
     command = [sys.executable, "-c", HEROES, f"raylite+aio:///{database.name}"]
     found = subprocess.run(command, env=joining(), check=True, timeout=100, stdout=subprocess.PIPE, text=True)
-    assert found.stdout.strip() == "['ada', 'bob']"
+    assert printed_lines(found.stdout) == ["['ada', 'bob']"]
 
 
 def test_airflow_makes_its_tables(database: raylite.Database, tmp_path: Path) -> None:

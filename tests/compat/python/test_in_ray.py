@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.cluster.ray_processes import printed_lines
 
 import raylite
 from raylite import dbapi
@@ -101,7 +102,7 @@ def test_the_ray_data_job_of_the_examples_runs(system: Path, database: raylite.D
     around = {**os.environ, "RAYLITE_DATA": str(system), "RAY_ADDRESS": address}
     done = subprocess.run(line, capture_output=True, text=True, timeout=110, check=False, env=around)
     assert done.returncode == 0, done.stderr
-    printed = [line for line in done.stdout.splitlines() if "(raylet)" not in line]  # Ray's own warnings
+    printed = printed_lines(done.stdout)
     assert printed == [
         "1000 orders in 4 blocks, 4 countries",
         "at 149500",
