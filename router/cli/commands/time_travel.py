@@ -194,7 +194,7 @@ def backup(place: str, jurisdiction: str, data_dir: Path | None, as_json: bool) 
     from raylite.router.cli.lifecycle.backup import back_up
 
     with open_cli_session(data_dir) as session:
-        if not Path(place).exists() and session.database_exists(place):
+        if "://" not in place and not Path(place).exists() and session.database_exists(place):
             raise click.UsageError(
                 f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
                 f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."

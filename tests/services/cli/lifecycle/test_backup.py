@@ -2,11 +2,15 @@
 
 import json
 
+import pytest
 from tests.cluster.cold_reading import cold_rows
 from tests.services.local_cli import cli
+from tests.unit.s3_server import Server
 
 import raylite
 from raylite.actors.cluster import ray_calls
+from raylite.actors.cold import marker
+from raylite.actors.cold.object_store import STORE_OPENERS_BY_SCHEME
 from raylite.policies import limits
 from raylite.router.client.process import process
 
@@ -24,3 +28,17 @@ def test_backup_holds_the_catalogue_and_writes_that_were_not_uploaded_yet(tmp_pa
         rows = json.loads(cli("backup", copy / "cold", "--data", data, "--json").stdout)
     assert {row["name"]: row["problem"] for row in rows} == {"_registry": "", "dedicated": "", "shared": ""}
     assert cold_rows(copy) == {"dedicated": [1], "shared": [1]}
+
+
+@pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
+def test_backup_to_a_bucket(scheme, tmp_path, monkeypatch):
+    with Server() as server, raylite.local(tmp_path):
+        bucket = server.open(monkeypatch)
+        if scheme != "s3":  # the server speaks only S3
+            monkeypatch.setitem(STORE_OPENERS_BY_SCHEME, scheme, lambda *_: bucket)
+        monkeypatch.setattr(ray_calls, "call", process.peers.call)
+        raylite.connect("shop", create=True).exec("CREATE TABLE t (n)")
+        url = bucket.path_or_url.replace("s3", scheme, 1)
+        rows = json.loads(cli("backup", url, "--data", tmp_path, "--json").stdout)
+        assert {row["name"]: row["problem"] for row in rows} == {"_registry": "", "shop": ""}
+        assert marker.find_store_owner(bucket)
