@@ -111,6 +111,19 @@ def test_rerun_repeats_only_what_has_not_passed(project):
     assert "3 passed" in (project.path / good["Log"]).read_text()
 
 
+def test_logs_of_failed_runs_are_kept(project):
+    commit = project.commit()
+    project.check("compat-flaky")
+    project.check("compat-flaky")
+    (project.cache / "fixed").touch()
+    for _ in range(2):
+        assert project.check("compat-flaky") == (0, ["flaky"])
+        project.commit()
+    kept = sorted(project.cache.glob("release-check/failed/compat-flaky/*"))
+    assert [log.name for log in kept] == [f"001-{commit}.log", f"002-{commit}.log"]
+    assert all("failed" in log.read_text() for log in kept)
+
+
 def test_pass_of_other_code_counts_only_if_kept(project):
     first = project.commit()
     project.check("compat-good")

@@ -27,7 +27,7 @@ def current_commit() -> str:
 def check(suite: Suite, minutes: float) -> Result:
     """Run a suite. Until it ends, its stored result is `interrupted`."""
     commit, log = current_commit(), results.log_path(suite.name)
-    log.unlink(missing_ok=True)
+    results.clear_log(suite.name)
     if missing := suite.missing():
         return Result(f"needs {', '.join(missing)}", commit)
     results.store(suite.name, Result("interrupted", commit))
@@ -81,6 +81,9 @@ def main() -> None:
             if result.outcome == PASSED:
                 pending.remove(suite)
     print(results.table({suite.name: results.load(suite.name) for suite in suites}))
+    for suite in suites:
+        for log in results.logs_of_earlier_failures(suite.name):
+            print(f"Earlier failure of {suite.name}: {log}", file=sys.stderr)
     if pending:
         sys.exit(f"Not passed at this commit: {' '.join(suite.name for suite in pending)}")
 

@@ -34,6 +34,25 @@ def log_path(name: str) -> Path:
     return FOLDER / f"{name.replace('/', '-')}.log"
 
 
+def logs_of_earlier_failures(name: str) -> list[Path]:
+    """Return the logs of a suite's earlier runs that did not pass, oldest first."""
+    return sorted(_failures_folder(name).glob("*.log"))
+
+
+def clear_log(name: str) -> None:
+    """Make way for a new run. Keep the latest log unless its run passed, because a rare failure may not recur."""
+    log, result = log_path(name), load(name)
+    if log.exists() and result.outcome != PASSED:
+        number = 1 + max((int(one.name.split("-")[0]) for one in logs_of_earlier_failures(name)), default=0)
+        _failures_folder(name).mkdir(parents=True, exist_ok=True)
+        log.replace(_failures_folder(name) / f"{number:03}-{result.commit}.log")
+    log.unlink(missing_ok=True)
+
+
+def _failures_folder(name: str) -> Path:
+    return FOLDER / "failed" / log_path(name).stem
+
+
 def load(name: str) -> Result:
     """Return a suite's latest result."""
     path = log_path(name).with_suffix(".json")
