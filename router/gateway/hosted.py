@@ -30,6 +30,7 @@ from raylite.router.gateway.databases import GatewayDatabaseManager
 from raylite.router.gateway.embedded import LazyApplication
 from raylite.router.hrana.routes import HranaRoutes
 from raylite.router.http.application import application
+from raylite.router.http.envelope import success_response
 from raylite.router.http.gate import AdmissionMiddleware
 from raylite.router.http.origins import checked_origins, with_cors_headers
 from raylite.router.http.ports import AllowAllAuthorizer, Authorizer, authorize
@@ -49,8 +50,8 @@ async def hosted(
 ) -> AsyncGenerator[ASGIApp]:
     """Run the HTTP API on this event loop for the duration of the block, and yield its ASGI application.
 
-    The application has three routes besides the API. `/health` always succeeds, `/ready` responds with 503
-    while the process receives no route updates, and `/metrics` is for Prometheus.
+    The application has four routes besides the API. `/health` always succeeds, `/ready` responds with 503
+    while the process receives no route updates, `/metrics` is for Prometheus, and `/system` identifies the system.
 
     Args:
         settings: The cluster's settings.
@@ -94,6 +95,10 @@ async def hosted(
                 format_prometheus_metrics(await _collect_metrics()), media_type="text/plain; version=0.0.4"
             )
 
+        async def system() -> Response:
+            return success_response({"id": settings.system_id})
+
+        app.add_api_route("/system", system, include_in_schema=False)
         app.add_api_route("/ready", ready, include_in_schema=False)
         app.add_api_route("/metrics", metrics, include_in_schema=False)
         yield with_cors_headers(

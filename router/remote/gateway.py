@@ -96,6 +96,13 @@ class GatewayClient:
         except ValueError:
             raise self._malformed_response() from None
 
+    async def system_id(self, seconds: float) -> str:
+        """Return the id of the system that the gateway serves. The request needs no token."""
+        result = (await self._send("GET", "/system", None, seconds)).result
+        if isinstance(result, dict) and isinstance(found := result.get("id"), str):
+            return found
+        raise self._malformed_response()
+
     async def _send(self, method: str, path: str, body: object, seconds: float) -> _SuccessBody:
         data = b"" if body is None else msgspec.json.encode(body)
         if len(data) > limits.HRANA_BODY_BYTES:

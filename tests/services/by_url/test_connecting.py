@@ -21,6 +21,7 @@ from raylite import http
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.policies import limits
 from raylite.router.client import api
+from raylite.router.remote.gateway import GatewayClient
 
 pytestmark = pytest.mark.xdist_group("connecting by url")
 INSERT = "INSERT INTO t (v) VALUES (1)"
@@ -329,3 +330,7 @@ def test_wrong_server_is_a_clear_error(monkeypatch):
         raylite.connect(f"{url}/db/shop")
     with pytest.raises(raylite.Unreachable, match="raylite serve"):
         raylite.connect(f"{url}/db/shop")
+
+
+def test_gateway_names_its_system_without_a_token(gateway):
+    assert asyncio.run(GatewayClient(gateway[0], "").system_id(30)) == api.settings().system_id
