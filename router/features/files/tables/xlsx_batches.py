@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
-import enum
-import functools
 import itertools
+import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-from openpyxl.styles.numbers import is_date_format, is_timedelta_format
 from openpyxl.utils import get_column_letter
 from openpyxl.utils.datetime import WINDOWS_EPOCH, from_excel
 
@@ -37,13 +35,12 @@ from raylite.router.features.files.tables.target import (
     format_name_list,
 )
 from raylite.router.features.files.tables.xlsx_cells import Cell, Sheet, Workbook, open_workbook
+from raylite.router.features.files.tables.xlsx_number_formats import NumberFormatKind, section_for_number
 
 _HEADER_DETECTION_ROWS: Final = 200
 _MAX_SAMPLED_CELL_CHARACTERS: Final = 200
 _EXCEL_1900_LEAP_DAY_SERIAL: Final = 60
 """Excel's serial number for 29 February 1900, a day that exists only in Excel."""
-_NUMBER_FORMAT_LITERALS_PATTERN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
-_ZERO_PADDED_FORMAT_PATTERN: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
 _NUMERIC_TEXT_PATTERN: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
 _TSV_SEPARATORS_TO_SPACES: Final = str.maketrans("\t\r\n\0", "    ")
 _NUMERIC_COLUMN_TYPES: Final = (
@@ -52,17 +49,6 @@ _NUMERIC_COLUMN_TYPES: Final = (
     TargetColumnType.NUMERIC,
     TargetColumnType.BOOLEAN,
 )
-
-
-class _NumberFormatKind(enum.Enum):
-    """The kind of value that an Excel number format displays, such as a date, a percentage or a plain number."""
-
-    NUMBER = enum.auto()
-    PERCENT = enum.auto()
-    ZERO_PADDED = enum.auto()
-    DURATION = enum.auto()
-    DATE = enum.auto()
-    TIME = enum.auto()
 
 
 class XlsxSource:
@@ -173,13 +159,14 @@ class XlsxSource:
         return dict(zip(numbers, names, strict=True)), top + options.header
 
     def _cell_text_for_header_detection(self, cell: Cell) -> str:
-        """Return a cell's value as text for header detection, with dates and times in ISO 8601."""
+        """Return a cell's value as text for header detection, with dates in ISO 8601 and codes as displayed."""
         value = cell.value
-        if type(value) in (int, float) and (form := _classify_number_format(cell.number_format)) in (
-            _NumberFormatKind.DATE,
-            _NumberFormatKind.TIME,
-        ):
-            value = self._serial_date_to_iso(value, form) or value
+        if type(value) in (int, float):
+            section = section_for_number(cell.number_format or "", value)
+            if section.kind in (NumberFormatKind.DATE, NumberFormatKind.TIME):
+                value = self._serial_date_to_iso(value, section.kind) or value
+            elif section.kind is NumberFormatKind.CODE and isinstance(value, int) and value >= 0:
+                value = section.display(value)
         return str(value)
 
     def _rows_to_batches(
@@ -244,43 +231,52 @@ class XlsxSource:
             self._warn_once_about_column(cell, name, "has durations, which were stored in seconds")
             return value.total_seconds()
         if isinstance(value, dt.date | dt.time):
-            return _format_iso_date_or_time(value, _classify_number_format(cell.number_format))
+            return _format_iso_date_or_time(value, section_for_number(cell.number_format or "", 1).kind)
         return self._convert_numeric_cell(cell, name, wanted)
 
     def _convert_numeric_cell(self, cell: Cell, name: str, wanted: TargetColumnType | None) -> Value:
         """Return a numeric cell as a number, or as the date, time or text that its format displays."""
         value: float = cell.value
-        form = _classify_number_format(cell.number_format)
+        if cell.number_format is None:
+            self._warn_once_about_column(
+                cell, name, "has numbers whose format is missing from the file, so they may be dates", value
+            )
+        section = section_for_number(cell.number_format or "", value)
+        form = section.kind
         if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_INTEGER_EXACT_AS_REAL:
             value = int(value)
         if isinstance(value, int) and value not in INT64_RANGE:
             self._warn_once_about_column(cell, name, "has integers beyond 64 bits, which were read as text")
             return str(value)
-        if form is _NumberFormatKind.DURATION:
+        if form is NumberFormatKind.DURATION:
             self._warn_once_about_column(cell, name, "has durations, which were stored in seconds")
             return round(value * 86_400.0, 3)
-        if form in (_NumberFormatKind.DATE, _NumberFormatKind.TIME):
+        if form in (NumberFormatKind.DATE, NumberFormatKind.TIME):
             if (text := self._serial_date_to_iso(value, form)) is not None:
                 return text
             self._warn_once_about_column(
                 cell, name, "has numbers in a date's format that are no dates, and stay numbers", value
             )
-        elif form is _NumberFormatKind.PERCENT:
+        elif form is NumberFormatKind.PERCENT:
             self._warn_once_about_column(cell, name, "has percentages, which were stored as fractions", value)
-        elif (
-            form is _NumberFormatKind.ZERO_PADDED
-            and isinstance(value, int)
-            and value >= 0
-            and wanted not in _NUMERIC_COLUMN_TYPES
-        ):
-            text = _format_zero_padded(value, cell.number_format)
-            self._warn_once_about_column(
-                cell, name, "has numbers in a format with leading zeros, which were stored as text", text
-            )
-            return text
+        elif form in (NumberFormatKind.CODE, NumberFormatKind.PADDED_NUMBER):
+            is_code = form is NumberFormatKind.CODE and isinstance(value, int) and value >= 0
+            if is_code and wanted not in _NUMERIC_COLUMN_TYPES:
+                text = section.display(int(value))
+                self._warn_once_about_column(
+                    cell, name, "has numbers in a format with leading zeros, which were stored as text", text
+                )
+                return text
+            if math.isfinite(value) and section.shows_leading_zeros(value):
+                self._warn_once_about_column(
+                    cell,
+                    name,
+                    "has numbers that were stored without the leading zeros of their format",
+                    value,
+                )
         return value
 
-    def _serial_date_to_iso(self, number: float, form: _NumberFormatKind) -> str | None:
+    def _serial_date_to_iso(self, number: float, form: NumberFormatKind) -> str | None:
         """Convert an Excel serial date to ISO 8601 text. Return None if the number is not a valid date or time."""
         epoch = self._workbook.serial_date_epoch
         if number < 0 or (number // 1 == _EXCEL_1900_LEAP_DAY_SERIAL and epoch == WINDOWS_EPOCH):
@@ -289,7 +285,7 @@ class XlsxSource:
             moment: Any = from_excel(number, epoch)
         except (OverflowError, ValueError):
             return None
-        if isinstance(moment, dt.time) and form is _NumberFormatKind.DATE:
+        if isinstance(moment, dt.time) and form is NumberFormatKind.DATE:
             return (
                 None
                 if epoch == WINDOWS_EPOCH
@@ -345,29 +341,9 @@ def _rows_to_column_batch(rows: Sequence[dict[int, Value]], names: dict[int, str
     }
 
 
-@functools.lru_cache(maxsize=1024)
-def _classify_number_format(number_format: str) -> _NumberFormatKind:
-    symbols = _NUMBER_FORMAT_LITERALS_PATTERN.sub("", number_format.partition(";")[0]).lower()
-    if is_timedelta_format(number_format):
-        return _NumberFormatKind.DURATION
-    if is_date_format(number_format):
-        return _NumberFormatKind.TIME if "h" in symbols or "s" in symbols else _NumberFormatKind.DATE
-    if _ZERO_PADDED_FORMAT_PATTERN.fullmatch(number_format):
-        return _NumberFormatKind.ZERO_PADDED
-    return _NumberFormatKind.PERCENT if "%" in symbols else _NumberFormatKind.NUMBER
-
-
-def _format_zero_padded(number: int, number_format: str) -> str:
-    """Format an integer with a zero-padded Excel number format, such as 00000-0000 for a postal code."""
-    pattern = number_format.replace("\\", "")
-    digits = list(str(number).zfill(pattern.count("0")))
-    text = "".join(digits.pop() if one == "0" else one for one in reversed(pattern))[::-1]
-    return "".join(digits) + text
-
-
-def _format_iso_date_or_time(moment: dt.date | dt.time, form: _NumberFormatKind) -> str:
+def _format_iso_date_or_time(moment: dt.date | dt.time, form: NumberFormatKind) -> str:
     """Format a date or time for SQLite's date functions. A time of day is kept even if the cell's format hides it."""
-    if isinstance(moment, dt.datetime) and form is _NumberFormatKind.DATE and moment.time() == dt.time():
+    if isinstance(moment, dt.datetime) and form is NumberFormatKind.DATE and moment.time() == dt.time():
         return str(moment.date())
     text = str(moment)
     return text.rstrip("0") if "." in text else text

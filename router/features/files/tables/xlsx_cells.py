@@ -1,13 +1,13 @@
 """Read the cells of an Excel workbook, one row at a time.
 
-openpyxl reads the package and the cells. Its `load_workbook` is not used: it cannot tell a formula without a saved
+openpyxl parses the cells. Its `load_workbook` is not used: it cannot tell a formula without a saved
 result from an empty cell, skips rows beyond a sheet's declared size, and keeps something of every row in memory.
 """
 
 from __future__ import annotations
 
 import contextlib
-import re
+import posixpath
 import zipfile
 import zlib
 from collections.abc import Callable, Generator, Iterator
@@ -15,30 +15,30 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 from xml.etree.ElementTree import Element, XMLPullParser
 
-from openpyxl.reader.excel import ExcelReader
 from openpyxl.styles.numbers import BUILTIN_FORMATS
 from openpyxl.utils import get_column_letter
+from openpyxl.utils.datetime import MAC_EPOCH, WINDOWS_EPOCH
 from openpyxl.utils.escape import unescape
 from openpyxl.worksheet._reader import WorkSheetParser
-from openpyxl.xml.constants import ARC_CONTENT_TYPES, ARC_STYLE, SHARED_STRINGS, SHEET_MAIN_NS
+from openpyxl.xml.constants import SHEET_MAIN_NS
 
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, ParameterError
 from raylite.router.features.files.tables.options import quote_for_message
+from raylite.router.features.files.tables.xlsx_number_formats import LOCALE_FORMAT_BY_ID
+from raylite.router.features.files.tables.xlsx_package import MAX_XML_ELEMENT_BYTES, Package
 
 _SHEET_XML_NAMESPACE: Final = f"{{{SHEET_MAIN_NS}}}"
 _READ_BLOCK_BYTES: Final = 64 << 10
-_MAX_XML_ELEMENT_BYTES: Final = 8 << 20
-"""The maximum size of an XML element that is parsed in memory: a row, a string, or the list of sheets.
-
-A cell has 32,767 characters at most.
-"""
 _MAX_SHEET_ROWS: Final = 1 << 20
-_EAST_ASIAN_DATE_FORMAT_BY_ID: Final = dict.fromkeys(
-    (*range(27, 37), *range(50, 59)), "yyyy-mm-dd"
-) | dict.fromkeys((32, 33), "h:mm:ss")
-"""Excel's built-in date and time formats that depend on the locale. openpyxl mistakes them for number formats."""
-_RECALCULATE_ON_LOAD_PATTERN: Final = re.compile(rb"""fullCalcOnLoad=["'](?:1|true)""")
+_XML_TRUE: Final = ("1", "true")
+_OTHER_FORMAT_BY_PART: Final = {
+    "xl/workbook.bin": "an .xlsb workbook",
+    "content.xml": "an OpenDocument file, such as .ods",
+    "word/document.xml": "a Word document",
+    "ppt/presentation.xml": "a PowerPoint presentation",
+    "Index/Document.iwa": "a document of Apple's Numbers or Pages",
+}
 _MALFORMED_WORKBOOK_ERRORS: Final = (
     zipfile.BadZipFile, zlib.error, EOFError, OSError, SyntaxError, LookupError, ValueError, TypeError,
     AttributeError, RuntimeError,
@@ -50,13 +50,14 @@ _SAVE_AS_XLSX_OR_CSV_ADVICE: Final = "Save the spreadsheet as .xlsx or CSV. Unpa
 class Cell(NamedTuple):
     """A non-blank cell of an Excel sheet. Rows and columns count from 1.
 
-    Excel stores a date as a number, and only `number_format` shows that it is a date.
+    Excel stores a date as a number, and only `number_format` shows that it is a date. It is None if the workbook
+    does not define the cell's format.
     """
 
     row: int
     column: int
     value: Any
-    number_format: str
+    number_format: str | None
     is_error: bool
     is_formula: bool
 
@@ -102,39 +103,32 @@ class Workbook:
 
     def __init__(self, file: BinaryIO, name: str, advance: Callable[[float], None]) -> None:
         self._file_name, self._on_progress = name, advance
-        reader: Any = ExcelReader(file, read_only=True, data_only=True, keep_links=False)
-        self._zip_file: zipfile.ZipFile = reader.archive
-        if ARC_CONTENT_TYPES not in reader.valid_files or "xl/workbook.bin" in reader.valid_files:
+        self._package = package = Package(file, name)
+        main = package.find("/", "officeDocument", ".main+xml", "/xl/workbook.xml")
+        other = next((what for part, what in _OTHER_FORMAT_BY_PART.items() if part in package), None)
+        if other or main is None:
             raise ParameterError(
-                f"{name} is a ZIP archive, but not an .xlsx workbook", _SAVE_AS_XLSX_OR_CSV_ADVICE
+                f"{name} is {other or 'a ZIP archive'}, not an .xlsx workbook", _SAVE_AS_XLSX_OR_CSV_ADVICE
             )
-        self._check_uncompressed_size(ARC_CONTENT_TYPES, _MAX_XML_ELEMENT_BYTES)
-        reader.read_manifest()
-        for part in reader.valid_files:  # openpyxl reads the list of sheets and its links whole
-            if "workbook" in part.rpartition("/")[2]:
-                self._check_uncompressed_size(part, _MAX_XML_ELEMENT_BYTES)
-        for part in reader.package.Override:
-            if part.ContentType.endswith(".main+xml"):
-                self._check_uncompressed_size(part.PartName.lstrip("/"), _MAX_XML_ELEMENT_BYTES)
-        reader.read_workbook()
-        self.serial_date_epoch = reader.wb.epoch
-        self.needs_recalculation = bool(
-            _RECALCULATE_ON_LOAD_PATTERN.search(self._zip_file.read(reader.parser.workbook_part_name))
+        book, links, folder = package.parse(main), package.relationships(main), posixpath.dirname(main)
+        is_1904 = any(one.get("date1904") in _XML_TRUE for one in book.findall("{*}workbookPr"))
+        self.serial_date_epoch = MAC_EPOCH if is_1904 else WINDOWS_EPOCH
+        self.needs_recalculation = any(
+            one.get("fullCalcOnLoad") in _XML_TRUE for one in book.findall("{*}calcPr")
         )
-        self.sheets = [
-            Sheet(sheet.name, link.target, sheet.state != "visible")
-            for sheet, link in reader.parser.find_sheets()
-            if link.Type.endswith("/worksheet")
-        ]
-        # Without the styles that the manifest lists, dates would load as plain numbers.
-        has_styles = ARC_STYLE in reader.valid_files or any(
-            part.PartName == f"/{ARC_STYLE}" for part in reader.package.Override
-        )
-        self._number_format_by_style = self._read_number_formats() if has_styles else []
-        strings = reader.package.find(SHARED_STRINGS)
-        self._shared_string_table = (
-            [] if strings is None else self._read_shared_strings(strings.PartName.lstrip("/"))
-        )
+        self.sheets: list[Sheet] = []
+        for sheet in book.findall("{*}sheets/{*}sheet"):
+            # Workbooks with macros can list modules as sheets without a link.
+            if link_id := next((value for key, value in sheet.items() if key.endswith("}id")), None):
+                if link_id not in links:
+                    raise ValueError(f"nothing says which part holds sheet {sheet.get('name')}")
+                if links[link_id].kind == "worksheet":
+                    is_hidden = sheet.get("state", "visible") != "visible"
+                    self.sheets.append(Sheet(sheet.get("name", ""), links[link_id].target, is_hidden))
+        styles = package.find(main, "styles", ".styles+xml", f"{folder}/styles.xml")
+        self._number_format_by_style = {0: "General"} | (self._read_number_formats(styles) if styles else {})
+        strings = package.find(main, "sharedStrings", ".sharedStrings+xml", f"{folder}/sharedStrings.xml")
+        self._shared_string_table = self._read_shared_strings(strings) if strings else []
 
     def rows(self, sheet: Sheet) -> Generator[list[Cell]]:
         """Yield the non-blank cells of each row of a sheet, skipping empty rows."""
@@ -157,7 +151,7 @@ class Workbook:
                     last = number
                     found = (self._build_cell(sheet, *pair) for pair in zip(element, parsed, strict=True))
                     if row := sorted((one for one in found if one), key=lambda one: one.column):
-                        sheet.hidden_row_count += element.get("hidden") in ("1", "true")
+                        sheet.hidden_row_count += element.get("hidden") in _XML_TRUE
                         yield row
 
     def _build_cell(self, sheet: Sheet, element: Element, parsed: dict[str, Any]) -> Cell | None:
@@ -165,9 +159,7 @@ class Workbook:
         is_formula = element.find(f"{_SHEET_XML_NAMESPACE}f") is not None
         if isinstance(value, str) and stored_type != "s":
             value = _decode_excel_escapes(value)
-        number_format = (
-            self._number_format_by_style[style] if style < len(self._number_format_by_style) else ""
-        )
+        number_format = self._number_format_by_style.get(style)
         cell = Cell(parsed["row"], parsed["column"], value, number_format, stored_type == "e", is_formula)
         has_empty_result = stored_type == "str" and element.find(f"{_SHEET_XML_NAMESPACE}v") is not None
         if value is None and is_formula and not has_empty_result:
@@ -178,17 +170,17 @@ class Workbook:
             )
         return None if value is None or value == "" else cell
 
-    def _read_number_formats(self) -> list[str]:
-        """Return the number format of each cell style."""
-        codes, used = BUILTIN_FORMATS | _EAST_ASIAN_DATE_FORMAT_BY_ID, []
+    def _read_number_formats(self, part: str) -> dict[int, str]:
+        """Return the number format of each cell style that has a known one."""
+        codes, used = BUILTIN_FORMATS | LOCALE_FORMAT_BY_ID, []
         for parent, element in self._stream_xml_elements(
-            ARC_STYLE, limits.MAX_EXCEL_SHARED_STRINGS_BYTES, depth=3
+            part, limits.MAX_EXCEL_SHARED_STRINGS_BYTES, depth=3
         ):
             if parent.tag == f"{_SHEET_XML_NAMESPACE}numFmts":
                 codes[int(element.attrib["numFmtId"])] = element.get("formatCode", "")
             elif parent.tag == f"{_SHEET_XML_NAMESPACE}cellXfs":
                 used.append(int(element.get("numFmtId", "0")))
-        return [codes.get(one, "") for one in used]
+        return {style: codes[one] for style, one in enumerate(used) if one in codes}
 
     def _read_shared_strings(self, part: str) -> list[str]:
         """Return the workbook's shared strings, without their formatting and their phonetic guides."""
@@ -213,18 +205,18 @@ class Workbook:
 
         The root has depth 1. Each element is freed after it was yielded.
         """
-        size = self._check_uncompressed_size(part, limit_bytes)
+        file, size = self._package.open(part, limit_bytes)
         parser: Any = XMLPullParser(("start", "end"))
         parents, held_bytes = list[Element](), 0
-        with self._zip_file.open(part) as file:
+        with file:
             while block := file.read(_READ_BLOCK_BYTES):
                 self._on_progress(file.tell() / size)
                 if not parents and b"<!DOCTYPE" in block:
                     raise ValueError(f"{part} has a document type, which could define entities")
-                if (held_bytes := held_bytes + len(block)) > _MAX_XML_ELEMENT_BYTES:
+                if (held_bytes := held_bytes + len(block)) > MAX_XML_ELEMENT_BYTES:
                     what = f"a row or text in {self._file_name}"
                     raise LimitExceeded(
-                        what, held_bytes, _MAX_XML_ELEMENT_BYTES, "bytes", "Save the sheet as CSV."
+                        what, held_bytes, MAX_XML_ELEMENT_BYTES, "bytes", "Save the sheet as CSV."
                     )
                 parser.feed(block)
                 for event, element in parser.read_events():
@@ -240,20 +232,6 @@ class Workbook:
                         parents[-1].remove(element)
                         held_bytes = 0
             parser.close()
-
-    def _check_uncompressed_size(self, part: str, limit_bytes: int) -> int:
-        """Return the uncompressed size of a file in the archive. Raise `LimitExceeded` if it is too large.
-
-        The declared size can be trusted, because `zipfile` reads no more than that.
-        """
-        info = self._zip_file.getinfo(part)
-        limit_bytes = min(
-            limit_bytes, max(_MAX_XML_ELEMENT_BYTES, limits.MAX_EXCEL_COMPRESSION_RATIO * info.compress_size)
-        )
-        if info.file_size > limit_bytes:
-            what = f"the uncompressed size of {quote_for_message(part)} in {self._file_name}"
-            raise LimitExceeded(what, info.file_size, limit_bytes, "bytes", "Save the sheet as CSV.")
-        return info.file_size
 
 
 def _decode_excel_escapes(text: str) -> str:

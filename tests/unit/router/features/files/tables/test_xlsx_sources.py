@@ -1,6 +1,7 @@
 """Excel workbooks load with the values that their cells have, and a note names each column that changed."""
 
 import datetime as dt
+import functools
 import random
 import tracemalloc
 import zipfile
@@ -15,6 +16,7 @@ from raylite.router.features.files.tables.xlsx_cells import open_workbook
 
 SHEET = "xl/worksheets/sheet1.xml"
 NAMESPACE = "http://schemas.openxmlformats.org/spreadsheetml/2006/main"
+RELATIONSHIPS = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
 NOON = dt.datetime(2024, 1, 31, 12, 0, 10, 250_000)
 
 
@@ -78,6 +80,35 @@ def with_strings(path, xml):
         (0.25, "0%", 0.25, "percentages"),
         (1234, "00000", "01234", "leading zeros"),
         (12345678, "00000\\-0000", "01234-5678", "leading zeros"),
+        (1310100, '00000"-"000', "01310-100", "leading zeros"),
+        (1234567890, "000\\.000\\.000\\-00", "012.345.678-90", "leading zeros"),
+        (191, '00"."000"."000"/"0000"-"00', "00.000.000/0001-91", "leading zeros"),
+        (12, '"INV;"0000"-d"', "INV;0012-d", "leading zeros"),
+        (12, "ID0000", "ID0012", "leading zeros"),
+        (301234567, "(000) 000-0000", "(030) 123-4567", "leading zeros"),
+        (123456789, '0#" "##" "##" "##" "##', "01 23 45 67 89", "leading zeros"),
+        (301234, '"0"General', "0301234", "leading zeros"),
+        (301234, "\\0#", "0301234", "leading zeros"),
+        (1234, "[Blue][$-409]#00000_);@", "01234", "leading zeros"),
+        (0, '00000;-00000;"none"', "00000", "leading zeros"),
+        (123456, "00-00", "1234-56", "leading zeros"),
+        (1234, "[<=99999]00000;00000-0000", "01234", "leading zeros"),
+        (12345678, "[<=99999]00000;00000-0000", "01234-5678", "leading zeros"),
+        (5551234567, "[<=9999999]000-0000;(###) ###-####", "(555) 123-4567", "leading zeros"),
+        (8.45, "000.00", 8.45, "without the leading zeros"),
+        (1.5, "000", 1.5, "without the leading zeros"),
+        (-7, "000", -7, "without the leading zeros"),
+        (250.5, "000.00", 250.5, ""),
+        (7, '0" of 100"', 7, ""),
+        (7, "00.0E+00", 7, ""),
+        (7, "00 00/100", 7, ""),
+        (7, '_("$"* #,##0_);_("$"* \\(#,##0\\)', 7, ""),
+        (45322, "#,##0.00 USD", 45322, ""),
+        (45322, '[=0]"";dd/mm/yyyy', "2024-01-31", ""),
+        (45322, "ว/ด/ปปปป", "2024-01-31", ""),
+        (45322, "bbbb", "2024-01-31", ""),
+        (45322, '[$-411]ggge"年"', "2024-01-31", ""),
+        (0.5, "hh:mm:ss.000", "12:00:00", ""),
         (60, "yyyy-mm-dd", 60, "no dates"),
         (20240131, "yyyy-mm-dd", 20240131, "no dates"),
         ("#DIV/0!", "General", None, "'#DIV/0!' in cell B2"),
@@ -101,19 +132,127 @@ def test_dates_of_the_1904_system(path, iso_dates):
     assert load(path, book).rows == [("a", "2024-01-31"), ("b", "1904-01-01")]
 
 
-def test_built_in_date_format_of_an_asian_locale(path):
-    book = workbook(["v"], [45322])
+@pytest.mark.parametrize(
+    ("format_ids", "value", "stored", "note"),
+    [
+        ([*range(27, 32), 34, 35, 36, *range(50, 59), *range(71, 75), 81], 45322, "2024-01-31", ""),
+        ([*range(32, 36), 52, 53, 55, 56, 75, 76, 78, 80], 0.5, "12:00:00", ""),
+        ([77], 45322, "2024-01-31 00:00:00", ""),
+        ([79], 1.5, 129600.0, "in seconds"),
+        ([67, 68], 0.25, 0.25, "percentages"),
+        ([23, 59, 62, 70], 45322, 45322, ""),
+        ([200], 45322, 45322, "format is missing"),
+    ],
+    ids=range(7),
+)
+def test_built_in_format_of_another_locale(path, format_ids, value, stored, note):
+    book = workbook(["v"], [value])
     book.active["A2"].number_format = "mm-dd-yy"
-    book.save(path)
-    rewrite(path, {"xl/styles.xml": lambda text: text.replace('numFmtId="14"', 'numFmtId="31"')})
-    assert load(path).rows == [("2024-01-31",)]
+    for number in format_ids:
+        book.save(path)
+        rewrite(
+            path, {"xl/styles.xml": lambda text, n=number: text.replace('numFmtId="14"', f'numFmtId="{n}"')}
+        )
+        table = load(path)
+        assert table.rows == [(stored,)], number
+        assert note in table.notes if note else not table.notes
+
+
+def repack(path, rename=str, edits=()):
+    """Write a workbook that needs its styles and shared strings, with other names and links.
+
+    `rename` returns None to drop a part. `edits` are replacements in every part.
+    """
+    workbook(["day", "town"], [NOON.date(), "Ulm"]).save(path)
+    link = f'<Relationship Id="s" Type="{RELATIONSHIPS}/sharedStrings" Target="sharedStrings.xml"/></Rel'
+    changes = {
+        SHEET: lambda text: text.replace('t="inlineStr"><is><t>Ulm</t></is>', 't="s"><v>0</v>'),
+        "xl/_rels/workbook.xml.rels": lambda text: text.replace("</Rel", link),
+    }
+    rewrite(path, changes)
+    with_strings(path, "<si><t>Bonn</t></si>")
+    with zipfile.ZipFile(path) as archive:
+        parts = {name: archive.read(name).decode() for name in archive.namelist()}
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, text in parts.items():
+            if renamed := rename(name):
+                archive.writestr(
+                    renamed, functools.reduce(lambda text, edit: text.replace(*edit), edits, text)
+                )
+
+
+def moved(old, new, link=None):
+    return lambda name: name.replace(old, new), [(old, link or new)]
+
+
+LAYOUTS = {
+    "backslashes": (lambda name: name.replace("/", "\\"), []),
+    "upper case": (str.upper, []),
+    "leading slash": ("/{}".format, []),
+    "leading dot": ("./{}".format, []),
+    "enclosing folder": ("Book 1/{}".format, []),
+    "no xl folder": (lambda name: name.removeprefix("xl/"), [("xl/", "")]),
+    "other workbook name": moved("workbook.xml", "main.xml"),
+    "other styles name": moved("styles.xml", "look/s2.xml"),
+    "other strings name": moved("sharedStrings.xml", "texts.xml"),
+    "encoded link": moved("sheet1.xml", "Blatt ä.xml", "Blatt%20%C3%A4.xml"),
+    "encoded entry": moved("sheet1.xml", "Blatt%201.xml", "Blatt 1.xml"),
+    "unmarked UTF-8": moved("sheet1.xml", "ä.xml".encode().decode("cp437"), "ä.xml"),
+    "link with backslashes": (str, [("/xl/worksheets/", "worksheets\\")]),
+    "link through the parent": (str, [('Target="/xl/', 'Target="../xl/./')]),
+    "absolute link without a slash": (str, [('Target="/xl/', 'Target="xl/')]),
+    "only the manifest": (
+        lambda name: None if name == "_rels/.rels" else name.replace("styles", "s").replace("workbook", "w"),
+        [("/xl/styles", "/xl/s"), ("/xl/workbook", "/xl/w")],
+    ),
+    "only the links": (
+        lambda name: None if name.startswith("[") else name.replace("styles", "s"),
+        [("styles.xml", "s.xml")],
+    ),
+    "only the usual names": (
+        lambda name: name if name.startswith("xl/") else None,
+        [('/styles"', '/other"'), ('/sharedStrings"', '/other"')],
+    ),
+}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_parts_are_found_under_any_name(path, layout):
+    repack(path, *LAYOUTS[layout])
+    assert load(path)[1:] == ([("2024-01-31", "Bonn")], "")
+
+
+def test_two_parts_of_one_name_are_refused(path):
+    repack(path, lambda name: name.replace("theme/theme1", "Styles"))
+    with pytest.raises(ParameterError, match=r"several different parts named xl/styles\.xml"):
+        load(path)
+
+
+def test_number_without_its_style_is_noted(path):
+    repack(path, lambda name: None if name in ("[Content_Types].xml", "xl/styles.xml") else name)
+    table = load(path)
+    assert table.rows == [(45322, "Bonn")]
+    assert "Column 'day' has numbers whose format is missing" in table.notes
+
+
+@pytest.mark.parametrize(
+    ("part", "what"),
+    [("a.csv", "a ZIP archive"), ("content.xml", "an OpenDocument"), ("xl/workbook.bin", "an .xlsb")],
+)
+def test_other_archive_is_named(path, part, what):
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr(part, "")
+    with pytest.raises(ParameterError, match=f"a.xlsx is {what}.*, not an .xlsx workbook"):
+        load(path)
 
 
 def test_type_of_the_column_decides_the_reading(path):
     book = workbook(["code", "flag", "n", "zip", "said"], [5.0, "no", "12", 1234, True])
     book.active["D2"].number_format = "00000"
     existing = {"code": "TEXT", "flag": "BOOLEAN", "n": "INTEGER", "zip": "INTEGER", "said": "TEXT"}
-    [(code, *others)] = load(path, book, existing=existing).rows
+    table = load(path, book, existing=existing)
+    [(code, *others)] = table.rows
+    assert "Column 'zip' has numbers that were stored without the leading zeros" in table.notes
     assert (str(code), *others) == ("5", 0, 12, 1234, "TRUE")
     with pytest.raises(ParameterError, match="column 'n' is INTEGER"):
         load(path, workbook(["n"], [1], [1.5]), existing={"n": "INTEGER"})
