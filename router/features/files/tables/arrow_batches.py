@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import itertools
 import re
 from collections.abc import Iterable, Iterator
@@ -27,6 +28,7 @@ from raylite.router.features.files.tables.batches import (
     ColumnValues,
     ValueKinds,
 )
+from raylite.router.features.files.tables.notation import MAX_EXACT_REAL_DIGITS
 from raylite.router.features.files.tables.options import (
     TableLoadOptions,
     TargetColumnType,
@@ -43,7 +45,6 @@ arrow_compute: Any = (
     pyarrow.compute
 )  # its functions are generated, and their stubs accept few of the types that they do
 
-_MAX_EXACT_REAL_DIGITS: Final = 15
 _MAX_EXACT_INTEGER_DIGITS: Final = 18
 _TIME_UNITS_PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
 _TRAILING_ZEROS_PATTERN: Final = r"(\.\d*[1-9])0+$|\.0+$"
@@ -113,14 +114,16 @@ class ArrowToSqliteConverter:
         self.user_notes[note] = note
 
     def _convert_pandas_series(self, name: str, series: pd.Series[Any]) -> ColumnValues:
-        if (
-            series.dtype == object
-        ):  # Arrow refuses a mix of types, or converts it silently; SQLite can keep it
+        categories = series.cat.categories if series.dtype == "category" else None
+        if categories is not None and categories.dtype == object and categories.inferred_type != "string":
+            series = series.astype(object)
+        # Arrow refuses a mix of types, or converts it silently; SQLite can keep it.
+        if series.dtype == object:
             values = series.where(series.notna(), None).tolist()
             types = set(map(type, values))
             if types <= SQLITE_VALUE_TYPES and all(one in INT64_RANGE for one in values if type(one) is int):
                 return ColumnValues.from_values(values)
-            if types <= {dict, list, type(None)}:
+            if all(one is None or _is_collection_of_objects(one) for one in values):
                 return self._convert_to_json_text(name, values)
             groups = _group_row_indexes_by_value_type(values)
             if len(groups) > 1:
@@ -131,6 +134,13 @@ class ArrowToSqliteConverter:
                     for at, value in zip(positions, part.values, strict=True):
                         values[at] = value
                 return ColumnValues(kinds, values)
+            first = values[groups[0][0]]
+            if isinstance(first, dt.time) and first.tzinfo is not None:  # Arrow would drop the zone
+                return ColumnValues(
+                    ValueKinds.TEXT, [one and _zoned_time_to_text(name, one) for one in values]
+                )
+            if hasattr(first, "unit"):  # Arrow would drop the nanoseconds of a Timestamp or Timedelta
+                series = series.infer_objects()
         try:
             return self.convert_column(name, pa.array(series, from_pandas=True))
         except (pa.ArrowException, OverflowError, TypeError) as error:
@@ -192,10 +202,8 @@ class ArrowToSqliteConverter:
                 name, arrow_compute.divide(ticks, _TIME_UNITS_PER_SECOND[kind.unit])
             )
         elif pa.types.is_date(kind) or pa.types.is_time(kind) or pa.types.is_timestamp(kind):
-            if (zone := getattr(kind, "tz", None)) not in (None, "UTC", "Etc/UTC", "+00:00"):
-                self.add_user_note(
-                    name, f"has times in the zone {quote_for_message(str(zone))}, which were stored in UTC."
-                )
+            if getattr(kind, "tz", None) not in (None, "UTC", "Etc/UTC", "+00:00"):
+                self.add_user_note(name, "has times in another zone, which were stored in UTC.")
             return self._convert_by_arrow_type(name, _times_to_text(name, column))
         elif (
             _is_float32_list_type(kind)
@@ -215,7 +223,7 @@ class ArrowToSqliteConverter:
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
         if kind.scale == 0 and kind.precision <= _MAX_EXACT_INTEGER_DIGITS:
             return convert_int64_array(text.cast(pa.int64()))
-        if kind.precision <= _MAX_EXACT_REAL_DIGITS and wanted is not TargetColumnType.TEXT:
+        if kind.precision <= MAX_EXACT_REAL_DIGITS and wanted is not TargetColumnType.TEXT:
             return ColumnValues(ValueKinds.REAL, text.cast(pa.float64()).to_pylist())
         plain = [f"{Decimal(one):f}" if one and "E" in one else one for one in text.to_pylist()]
         if wanted is None:
@@ -278,12 +286,35 @@ def _series_size_bytes(series: pd.Series[Any]) -> int:
     return int(decoded.memory_usage(index=False, deep=True))
 
 
+def _is_collection_of_objects(value: Any) -> bool:
+    """Return whether a value is a Python collection, other than a tuple or array that holds a float32 vector."""
+    if type(value) in (dict, list):
+        return True
+    if not (
+        isinstance(value, tuple | set | frozenset) or (getattr(value, "ndim", 0) and value.dtype == object)
+    ):
+        return False
+    return not any(getattr(one, "dtype", None) == "float32" and not one.ndim for one in value)
+
+
+def _zoned_time_to_text(name: str, time: dt.time) -> str:
+    """Format a time of day with its offset from UTC, as SQLite's date functions read it."""
+    if time.utcoffset() is None:
+        raise ParameterError(
+            f"column {quote_for_message(name)} has the time {time} in the zone {quote_for_message(str(time.tzinfo))}, "
+            "whose offset from UTC depends on the date",
+            "Add a date, use a fixed offset, or remove the zone.",
+        )
+    plain = time.replace(tzinfo=None).isoformat()
+    return (plain.rstrip("0") if time.microsecond else plain) + time.isoformat().removeprefix(plain)
+
+
 def _group_row_indexes_by_value_type(values: list[Any]) -> list[list[int]]:
-    """Return the positions of the non-None values, grouped by type. Times with and without a zone are two types."""
-    groups: dict[tuple[type, bool], list[int]] = {}
+    """Return the positions of the non-None values, grouped by type and time zone."""
+    groups: dict[tuple[type, str], list[int]] = {}
     for at, value in enumerate(values):
         if value is not None:
-            groups.setdefault((type(value), getattr(value, "tzinfo", None) is None), []).append(at)
+            groups.setdefault((type(value), str(getattr(value, "tzinfo", None))), []).append(at)
     return list(groups.values())
 
 
@@ -340,6 +371,8 @@ def normalize_time_text(name: str, times: Any) -> Any:
 
 def _to_json_compatible(value: Any) -> object:
     """Convert a NumPy value or pandas timestamp, which msgspec cannot encode, to a value that JSON can hold."""
+    if type(value).__name__ in ("NAType", "NaTType"):
+        return None
     for method in ("tolist", "isoformat"):
         if hasattr(value, method):
             return getattr(value, method)()

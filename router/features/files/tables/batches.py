@@ -207,21 +207,22 @@ class RowEncoder:
             )
             self._converters_by_column[name] = ColumnConverter(name, wanted) if wanted else None
         converter = self._converters_by_column[name]
-        if converter is None or column.value_kinds in _VALUE_KINDS_NEEDING_NO_CONVERSION.get(
+        if converter is None:
+            return column
+        if column.value_kinds not in _VALUE_KINDS_NEEDING_NO_CONVERSION.get(
             converter.target_type, ValueKinds.NONE
         ):
-            return column
-        decimal = column.decimal_separator or self._load_options.decimal
-        values = converter.convert(column.values, self.encoded_row_count + 1, decimal)
-        return (
-            column
-            if values is column.values
-            else ColumnValues(
-                ColumnValues.from_values(values).value_kinds,
-                values,
-                row_indexes_using_default=column.row_indexes_using_default,
-            )
-        )
+            decimal = column.decimal_separator or self._load_options.decimal
+            values = converter.convert(column.values, self.encoded_row_count + 1, decimal)
+            if values is not column.values:
+                kinds = ColumnValues.from_values(values).value_kinds
+                column = ColumnValues(
+                    kinds, values, row_indexes_using_default=column.row_indexes_using_default
+                )
+        existing = self.target_table.column(name)
+        if ValueKinds.TEXT in column.value_kinds and existing and existing.converts_numeric_text:
+            converter.warn_about_numeric_text(column.values)
+        return column
 
     def _encode_chunks(
         self, columns: tuple[str, ...], values: list[Value], absent: list[int]

@@ -47,10 +47,6 @@ _NUMBER_PATTERN_BY_DECIMAL_SEPARATOR: Final = {
     ".": re.compile(notation.build_number_pattern("."), re.ASCII),
     ",": re.compile(notation.build_number_pattern(","), re.ASCII),
 }
-_STR_TRANSLATION_BY_DECIMAL_MARK: Final = {
-    ".": str.maketrans("", "", f",{notation.THOUSANDS_SEPARATORS}"),
-    ",": str.maketrans(",", ".", f".{notation.THOUSANDS_SEPARATORS}"),
-}
 _LEADING_ZERO_PATTERN: Final = re.compile(r"[-+]?0\d")
 _SQLITE_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*", re.ASCII)
 """Matches the text that SQLite converts to a number in a column with NUMERIC affinity."""
@@ -84,7 +80,8 @@ class ColumnConverter:
         """
         self._decimal_separator = decimal
         if self.target_type is TargetColumnType.OTHER:  # SQLite does this conversion
-            self._warn_about_dates_and_numeric_text(values)
+            if note := non_iso_date_warning(self.name, next((one for one in values if type(one) is str), "")):
+                self.user_notes.setdefault("date", note)
             return values
         if self.target_type is TargetColumnType.BOOLEAN and _BOOLEAN_BY_COMMON_SPELLING.keys() >= set(values):
             return [_BOOLEAN_BY_COMMON_SPELLING[one] for one in values]
@@ -173,10 +170,9 @@ class ColumnConverter:
             )
         return blob
 
-    def _warn_about_dates_and_numeric_text(self, values: Sequence[Value]) -> None:
+    def warn_about_numeric_text(self, values: Sequence[Value]) -> None:
+        """Add a note if SQLite will change one of these values, because their column has a numeric affinity."""
         texts = dict.fromkeys([one for one in values if type(one) is str])
-        if note := non_iso_date_warning(self.name, next(iter(texts), "")):
-            self.user_notes.setdefault("date", note)
         if changed := next(
             filterfalse(_text_round_trips_as_number, filter(_SQLITE_NUMBER_PATTERN.fullmatch, texts)), ""
         ):
@@ -199,13 +195,12 @@ class ColumnConverter:
         if _LEADING_ZERO_PATTERN.match(text):
             self._add_user_note("is numeric, so numbers such as {} lost their leading zeros.", value)
         if self._decimal_separator:
-            text = text.translate(_STR_TRANSLATION_BY_DECIMAL_MARK[self._decimal_separator])
+            text = text.translate(notation.TO_PYTHON_NUMBER_BY_DECIMAL_SEPARATOR[self._decimal_separator])
         return int(text) if len(text) < _MAX_INT64_DIGITS and text.isdigit() else Decimal(text)
 
     def _round_to_real(self, number: float | Decimal, value: Value) -> float:
         real = float(number)
-        is_whole = not isinstance(number, Decimal) or number.as_tuple().exponent == 0
-        if real != number and (is_whole or notation.loses_digits_as_real(str(number))):
+        if real != number and notation.loses_digits_as_real(str(number)):
             self.user_notes.setdefault("rounded", rounding_warning_text(self.name, str(value)))
         return real
 

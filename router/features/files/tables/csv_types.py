@@ -19,9 +19,9 @@ from raylite.router.features.files.tables.batches import ColumnValues, ValueKind
 from raylite.router.features.files.tables.conversion import rounding_warning_text, type_mismatch_error
 from raylite.router.features.files.tables.notation import (
     HEX_BLOB_PATTERN,
-    MAX_REAL_SIGNIFICANT_DIGITS,
     NULL_MARKER_PATTERN,
     THOUSANDS_SEPARATORS,
+    TO_PYTHON_NUMBER_BY_DECIMAL_SEPARATOR,
     build_number_pattern,
     loses_digits_as_real,
     parse_hex_blob,
@@ -39,7 +39,6 @@ _DIGITS_WITH_EXPONENT_PATTERN: Final = r"^\d+(?:[eE]\d+)?$"
 _IPV4_PATTERN: Final = r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-5]|2[0-4]\d|1?\d?\d)$"
 _INTEGER_OR_ZERO_FRACTION_PATTERN: Final = r"^[-+]?\d+(?:[.,]000)?$"
 _POSSIBLE_PRECISION_LOSS_PATTERN: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
-_NUMBER_SEPARATOR_PATTERN: Final = re.compile(f"[.,{THOUSANDS_SEPARATORS}]")
 _NUMERIC_TYPES: Final = (TargetColumnType.INTEGER, TargetColumnType.REAL, TargetColumnType.NUMERIC)
 
 
@@ -197,9 +196,12 @@ class ColumnProfile:
         lengths = arrow_compute.min_max(arrow_compute.binary_length(cleaned)).as_py()
         self._min_and_max_cell_lengths.update(lengths.values())
         if lengths["max"] > 15 or not self.may_be_integers:
-            for cell in cleaned.filter(
+            long = cleaned.filter(
                 arrow_compute.match_substring_regex(cleaned, _POSSIBLE_PRECISION_LOSS_PATTERN)
-            ).to_pylist():
+            )
+            with contextlib.suppress(pa.ArrowInvalid):  # most long numbers are REALs that a program printed
+                long = long.filter(arrow_compute.not_equal(long, long.cast(pa.float64()).cast(pa.string())))
+            for cell in long.to_pylist():
                 self._record_precision_loss(cell)
 
     def _detect_version_numbers(self, cleaned: Any) -> None:
@@ -230,12 +232,10 @@ class ColumnProfile:
             self._overflows_int64 = self._overflows_int64 or number > (1 << 63) - (cell[0] != "-")
             if self._has_integer_too_large_for_real and not self._first_cell_losing_precision:
                 self._first_cell_losing_precision = cell
-        elif not self._first_cell_losing_precision and (
-            len(cell.strip("+-0.,")) > MAX_REAL_SIGNIFICANT_DIGITS + 1 or "e" in cell.lower()
-        ):
-            self._first_cell_losing_precision = (
-                cell if loses_digits_as_real(_NUMBER_SEPARATOR_PATTERN.sub("", cell)) else ""
-            )
+        elif not self._first_cell_losing_precision:
+            decimal = "." if NumberFormat.DECIMAL_POINT in self.possible_number_formats else ","
+            if loses_digits_as_real(cell.translate(TO_PYTHON_NUMBER_BY_DECIMAL_SEPARATOR[decimal])):
+                self._first_cell_losing_precision = cell
 
     def _describe_non_numeric_cell(self, cleaned: Any, first_row: int) -> str:
         """Describe, for a message, the cell that ruled out the column's last possible number format."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 import json
+import math
 import re
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -38,11 +39,8 @@ _EXPECTED_STRUCTURE_ADVICE: Final = (
     'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
 )
 _UNPREFIXED_HEX_PATTERN: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
-_TOO_PRECISE_FOR_FLOAT_PATTERN: Final = re.compile(
-    rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))"
-)
-"""Matches a number with more digits than a float may keep. The searched text must have a space before each number."""
-_LARGE_EXPONENT_PATTERN: Final = re.compile(rb"e[-+]?\d{3}")
+_MAYBE_TOO_PRECISE_PATTERN: Final = re.compile(rb"[\d.]{17}|\d{16}|[eE][-+]?\d{3}")
+"""Matches a number that has more digits, or a larger exponent, than a float always keeps."""
 _MAX_INTEGER_CHARACTERS: Final = 20
 
 
@@ -282,7 +280,8 @@ class _JsonColumnDecoder:
 
     def __init__(self, name: str, wanted: TargetColumnType | None, notes: list[str]) -> None:
         self.name, self._target_type, self._user_notes = name, wanted, notes
-        self._has_seen_first_value = self._has_warned_about_rounding = False
+        self._has_seen_first_value = False
+        self._noted_problems: set[str] = set()
         self._uses_base64_or_byte_arrays: bool | None = None
 
     def convert(self, found: list[Any], first_row: int) -> ColumnValues:
@@ -298,6 +297,9 @@ class _JsonColumnDecoder:
         if self._target_type in (TargetColumnType.BLOB, TargetColumnType.VECTOR):
             found = self._decode_blobs(found, first_row, self._target_type)
         types = set(map(type, found))
+        if float in types and any(type(one) is float and math.isnan(one) for one in found):
+            found = [None if type(one) is float and math.isnan(one) else one for one in found]
+            self._note_once("NaN", f"Column {quote_for_message(self.name)} has NULL in place of NaN.")
         if msgspec.Raw in types:
             found = self._decode_numbers(found)
         if (
@@ -305,6 +307,11 @@ class _JsonColumnDecoder:
             and ValueKinds.LARGE_INTEGER not in (values := ColumnValues.from_values(found)).value_kinds
         ):
             return values
+        if self._target_type is None and any(type(one) is int and one not in INT64_RANGE for one in found):
+            self._note_once(
+                "large",
+                f"Column {quote_for_message(self.name)} has integers beyond 64 bits, which were stored as text.",
+            )
         try:
             return ColumnValues.from_values([_to_sqlite_value(one) for one in found])
         except (UnicodeError, RecursionError):
@@ -318,20 +325,24 @@ class _JsonColumnDecoder:
         if self._target_type is TargetColumnType.TEXT:
             return [_raw_json_number_to_text(one) if type(one) is msgspec.Raw else one for one in found]
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
-        if _TOO_PRECISE_FOR_FLOAT_PATTERN.search(
-            joined := b" ".join([b"", *numbers])
-        ) or _LARGE_EXPONENT_PATTERN.search(joined.lower()):
+        reals, written = list(map(float, numbers)), b",".join(numbers)
+        # Most long numbers are floats that a program printed, and print the same again.
+        if msgspec.json.encode(reals)[1:-1] != written and _MAYBE_TOO_PRECISE_PATTERN.search(written):
             if self._target_type in (TargetColumnType.INTEGER, TargetColumnType.NUMERIC):
                 found = [_long_whole_number_to_int(one) if type(one) is msgspec.Raw else one for one in found]
-            written = (_raw_json_number_to_text(one) for one in found if type(one) is msgspec.Raw)
-            if not self._has_warned_about_rounding and (
-                rounded := next(filter(loses_digits_as_real, written), "")
+            texts = (_raw_json_number_to_text(one) for one in found if type(one) is msgspec.Raw)
+            if "rounded" not in self._noted_problems and (
+                rounded := next(filter(loses_digits_as_real, texts), "")
             ):
-                self._has_warned_about_rounding = True
-                self._user_notes.append(rounding_warning_text(self.name, rounded))
+                self._note_once("rounded", rounding_warning_text(self.name, rounded))
         elif len(numbers) == len(found):
-            return list(map(float, found))
+            return reals
         return [float(one) if type(one) is msgspec.Raw else one for one in found]
+
+    def _note_once(self, problem: str, note: str) -> None:
+        if problem not in self._noted_problems:
+            self._noted_problems.add(problem)
+            self._user_notes.append(note)
 
     def _decode_blobs(self, found: list[Any], first_row: int, wanted: TargetColumnType) -> list[Any]:
         """Decode BLOBs written as base64, as the CLI prints them, or as arrays of bytes, as the HTTP API sends them.

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import math
 import re
+from decimal import Decimal
 from typing import Final
 
 NULL_MARKER_PATTERN: Final = r"^(?:|NA|N/A|n/a|#N/A|NaN|nan|NULL|null|None|\\N)$"
 """Matches the text that stands for a missing number, such as NA or NULL."""
 THOUSANDS_SEPARATORS: Final = " \u00a0\u202f\u2009'’"
 """The thousands separators that are valid with both a decimal point and a decimal comma."""
+TO_PYTHON_NUMBER_BY_DECIMAL_SEPARATOR: Final = {
+    ".": str.maketrans("", "", f",{THOUSANDS_SEPARATORS}"),
+    ",": str.maketrans(",", ".", f".{THOUSANDS_SEPARATORS}"),
+}
+"""The tables for `str.translate` that rewrite a number in Python's syntax."""
 HEX_BLOB_PATTERN: Final = r"^(?:\\x(?:[0-9a-fA-F]{2})*|[xX]'(?:[0-9a-fA-F]{2})*')$"
 """Matches a hexadecimal BLOB, written as in PostgreSQL and raylite's exports, or as an SQL literal."""
 MAX_REAL_SIGNIFICANT_DIGITS: Final = 17
 """The maximum number of significant decimal digits that are needed to write a REAL exactly."""
+MAX_EXACT_REAL_DIGITS: Final = 15
+"""A REAL keeps every number with at most this many significant digits."""
 SET_DECIMAL_SEPARATOR_ADVICE: Final = "Set the decimal separator with `decimal=` or `--decimal`."
 _HEX_BLOB_DIGITS_PATTERN: Final = re.compile(r"\\x([0-9a-fA-F]*)|[xX]'([0-9a-fA-F]*)'")
 
@@ -41,11 +49,21 @@ def parse_hex_blob(text: str) -> bytes | None:
 def loses_digits_as_real(number: str) -> bool:
     """Return whether storing a number, given as text in Python's syntax, as a REAL would lose digits.
 
+    A number with 16 or 17 digits is kept only if it is how some REAL prints, as 0.30000000000000004 is.
     Overflow and underflow count as a loss, except for 9e999, which is how SQLite writes infinity.
     """
     mantissa, _, exponent = number.lower().partition("e")
     digits = mantissa.replace(".", "").strip("+-0")
+    if not digits or (len(mantissa) <= MAX_EXACT_REAL_DIGITS and not exponent):
+        return False
     if len(digits) > MAX_REAL_SIGNIFICANT_DIGITS:
         return True
-    is_extreme = bool(exponent and digits) and abs(float(number)) in (0, math.inf)
-    return is_extreme and (digits, exponent.lstrip("+")) != ("9", "999")
+    real = float(number)
+    if abs(real) in (0, math.inf):
+        return (digits, exponent.lstrip("+")) != ("9", "999")
+    if not exponent and not mantissa.partition(".")[2].strip("0"):  # a whole number may be an id
+        return Decimal(number) != Decimal(real)
+    return repr(real) != number and Decimal(number) not in (
+        Decimal(repr(real)),
+        Decimal(f"{real:.{len(digits) - 1}e}"),
+    )

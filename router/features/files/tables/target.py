@@ -62,6 +62,12 @@ class Column(msgspec.Struct, frozen=True):
         )
 
     @property
+    def converts_numeric_text(self) -> bool:
+        """Whether SQLite stores text that looks like a number as a number in this column."""
+        has_type = self.declared_type.upper() not in ("", "ANY")
+        return has_type and self.affinity not in (ColumnType.TEXT, ColumnType.BLOB)
+
+    @property
     def affinity(self) -> ColumnType | None:
         """The column's SQLite type affinity.
 

@@ -2,6 +2,7 @@
 
 import datetime as dt
 import uuid
+import zoneinfo
 from decimal import Decimal
 
 import numpy as np
@@ -18,6 +19,8 @@ from raylite.router.features.files.tables.sources import TableSourceReader
 from raylite.router.features.files.tables.target import TargetTable
 
 NOON = dt.datetime(2024, 1, 31, 12, 0, 10)
+EAST = dt.timezone(dt.timedelta(hours=2))
+OPENS = dt.time(9, 30, tzinfo=EAST)
 
 
 @pytest.mark.parametrize(
@@ -94,9 +97,44 @@ def test_mixed_column_of_a_data_frame_converts_each_value_by_its_own_type():
     ]
 
 
+@pytest.mark.parametrize("dtype", [object, "category"])
+@pytest.mark.parametrize(
+    ("values", "stored", "note"),
+    [
+        ([OPENS, None, dt.time(0, 0, 0, 250_000, dt.UTC)], ["09:30:00+02:00", None, "00:00:00.25+00:00"], ""),
+        ([dt.time(9), OPENS], ["09:00:00", "09:30:00+02:00"], ""),
+        ([NOON.date(), NOON], ["2024-01-31", "2024-01-31 12:00:10"], ""),
+        (["a", b"b"], ["a", b"b"], ""),
+        ([pd.Timestamp(NOON) + pd.Timedelta(1, "ns"), None], ["2024-01-31 12:00:10.000000001", None], ""),
+        ([pd.Timedelta(1500, "ns")], [1.5e-6], "in seconds"),
+        (
+            [NOON.replace(tzinfo=dt.UTC), NOON.replace(tzinfo=EAST)],
+            ["2024-01-31 12:00:10+00:00", "2024-01-31 10:00:10+00:00"],
+            "Column 'v' has times in another zone",
+        ),
+        ([(NOON.date(), NOON, OPENS)], ['["2024-01-31","2024-01-31T12:00:10","09:30:00+02:00"]'], "JSON"),
+        ([(np.float32(1),)], [np.float32(1).tobytes()], ""),
+    ],
+    ids=range(9),
+)
+def test_python_objects_in_a_data_frame_keep_their_values(values, stored, note, dtype):
+    table = read(pd.DataFrame({"v": pd.Series(values, dtype=object).astype(dtype)}))
+    assert [row[0] for row in table.rows] == stored
+    assert note in table.notes if note else not table.notes
+
+
+def test_array_of_objects_keeps_each_element():
+    frame = pd.DataFrame({"v": [np.array([NOON.date(), NOON, pd.NA, pd.NaT])]})
+    assert read(frame).rows == [('["2024-01-31","2024-01-31T12:00:10",null,null]',)]
+
+
 @pytest.mark.parametrize(
     ("source", "message"),
     [
+        (
+            pd.DataFrame({"v": [dt.time(9, tzinfo=zoneinfo.ZoneInfo("Europe/Rome"))]}),
+            "'v'.*depends on the date",
+        ),
         (pa.table({"v": pa.array([2**63], pa.uint64())}), "column 'v' cannot be stored"),
         (pd.DataFrame({"v": [object()]}), "column 'v' cannot be stored"),
         (pd.DataFrame([[1, 2]], columns=["v", "v"]), "several columns named 'v'"),
@@ -104,7 +142,7 @@ def test_mixed_column_of_a_data_frame_converts_each_value_by_its_own_type():
         (pa.table({"v": pa.array([[(1, 1), (1, 2)]], pa.map_(pa.int8(), pa.int8()))}), "'v'.*same key twice"),
         (pa.table({"v": pa.array([2**62], pa.timestamp("ms"))}), "'v'.*out of range"),
     ],
-    ids=range(6),
+    ids=range(7),
 )
 def test_unsuitable_source_is_refused(source, message):
     with pytest.raises(ParameterError, match=message):

@@ -46,6 +46,8 @@ def load(request, tmp_path):
         ("INTEGER", ["7", "n/a"], [7, None], "NULL in place of"),
         ("DOUBLE", ["0.1", "-inf"], [0.1, float("-inf")], ""),
         ("REAL", [2**53 + 1], [2.0**53], "rounded"),
+        ("REAL", ["9007199254740993.0"], [2.0**53], "rounded"),
+        ("REAL", ["0.30000000000000004", "0.10000000000000001"], [0.1 + 0.2, 0.1], ""),
         ("REAL", ["1e-999"], [0.0], "rounded"),
         ("DECIMAL(10,2)", ["12.50", "0.25"], [12.5, 0.25], ""),
         ("NUMERIC", ["9007199254740993", "0.5"], [2**53 + 1, 0.5], ""),
@@ -94,6 +96,13 @@ def test_decimal_option_applies_to_every_source(load):
 def test_types_option_overrides_the_table(load):
     assert load(["1", "many"], "INTEGER", types={"V": "text"}).rows == [(1, "1"), (1, "many")]
     assert load(["yes"], "", types={"v": "BOOLEAN"})[:2] == ({"id": "INTEGER", "v": "INTEGER"}, [(1, 1)])
+
+
+def test_text_that_the_table_turns_into_a_number_is_noted(load):
+    assert (
+        "Column 'v' has a type for which SQLite" in load(["007", "x"], "INTEGER", types={"v": "TEXT"}).notes
+    )
+    assert not load(["7", "x"], "INTEGER", types={"v": "TEXT"}).notes
 
 
 def test_lists_become_vectors_of_one_length(load):

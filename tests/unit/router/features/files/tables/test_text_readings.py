@@ -116,6 +116,8 @@ READINGS = {
     "long whole number": ('[{"a":9007199254740993.0}]', {"types": {"a": "INTEGER"}}, [(2**53 + 1,)], "^$"),
     "long fraction": ('[{"a":1.000000000000000001}]', {}, [(1.0,)], "'a' .* rounded"),
     "beyond a float": ('[{"a":1E400}]', {}, [(float("inf"),)], "'a' .* rounded"),
+    "beyond 64 bits": ([{"a": 2**64}], {}, [(str(2**64),)], "'a' .* stored as text"),
+    "not a number": ('[{"a":NaN},{"a":0.5}]', {}, [(None,), (0.5,)], "'a' has NULL in place of NaN"),
     "nested digits": ('[{"a":[1.10,1e400]}]', {}, [("[1.10,1e400]",)], "^$"),
     "only array": ({"total": 2, "hits": RESULT["results"], "errors": []}, {}, [(1,), (2,)], "key 'hits'"),
     "nested array": ({"ok": 1, "data": {"users": RESULT["results"]}}, {}, [(1,), (2,)], "key 'data.users'"),
@@ -163,6 +165,32 @@ def test_file_is_read_as_it_was_meant(parse, name):
     table = parse(data, **options)
     assert repr(table.rows) == repr(rows)
     assert re.search(note, table.notes)
+
+
+@pytest.mark.parametrize(
+    "template", ["id,n\n{},1\n12.0,2\n", "id;n\n{};1\n12.0;2\n", '[{{"id":{}}},{{"id":12.0}}]']
+)
+@pytest.mark.parametrize(
+    ("number", "is_rounded"),
+    [
+        ("9007199254740993.0", True),
+        ("90071992547409940.00", True),
+        ("-9.007199254740993e15", True),
+        ("900719925474099.3", True),
+        ("0.12345678901234567", True),
+        ("1.2345e-323", True),
+        ("9007199254740992.0", False),
+        ("0.30000000000000004", False),
+        ("0.10000000000000001", False),
+        ("1.2500000000000000000", False),
+        ("1.7976931348623157e308", False),
+    ],
+)
+def test_number_is_noted_exactly_if_it_is_rounded(parse, template, number, is_rounded):
+    text = template.format(number)
+    table = parse(text.replace(".", ",") if ";" in text else text)
+    assert table.rows[0][0] == float(number)
+    assert ("Column 'id' has numbers such as" in table.notes) == is_rounded
 
 
 REFUSALS = {
