@@ -22,7 +22,7 @@ class QueryJob(WriteJob):
     __slots__ = ("_should_record_query_plan",)
 
     def __init__(self, query: Query, arrived: float, seconds: float) -> None:
-        # A retry runs alone, so that two attempts at one write are never in the same group.
+        # A retry runs alone, because its outcome is stored even if it changes nothing.
         may_group = (
             query.mode in _QUERY_MODES_ALLOWING_GROUP_COMMIT
             and not (query.transaction or query.repeated)

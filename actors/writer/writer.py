@@ -11,7 +11,7 @@ import enum
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any, Final, Protocol, TypeVar
 
 from raylite.actors.platform.machine import boottime
@@ -340,7 +340,7 @@ class Writer:
                 for one in islice(self._write_job_queue, limits.MAX_GROUP_COMMIT_QUERIES)
                 if one.group_commit_compatibility_key == kind
             ]
-            group = [*takewhile(lambda one: one.may_join_group_commit and now < one.deadline, candidates)]
+            group = _take_group(candidates, now)
         if self._group_commit_wait_timer is not None:
             self._group_commit_wait_timer.cancel()
             self._group_commit_wait_timer = None
@@ -553,3 +553,19 @@ class Writer:
 
     def _build_writer_closed_error(self) -> Unreachable:
         return Unreachable(f"database {self._database_name!r}", "the primary stopped before the query ran")
+
+
+def _take_group(candidates: Sequence[WriteJob], now: float) -> list[WriteJob]:
+    """Return the leading jobs that can share a commit.
+
+    An idempotency key is known only after its commit. A second attempt at a write therefore ends the group.
+    """
+    group: list[WriteJob] = []
+    keys: set[bytes] = set()
+    for job in candidates:
+        if not job.may_join_group_commit or now >= job.deadline or job.query.key in keys:
+            break
+        group.append(job)
+        if job.query.key:
+            keys.add(job.query.key)
+    return group

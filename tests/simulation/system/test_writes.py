@@ -323,3 +323,26 @@ def test_unknown_write_does_not_block_reads_while_followers_are_full() -> None:
         assert await database.prepare("SELECT 1").raw(timeout=3.0) == [[1]]
 
     used(use)
+
+
+def insert_seven(tx):
+    tx.execute("INSERT INTO t VALUES (7)")
+
+
+@pytest.mark.parametrize("is_call", [False, True])
+def test_two_queued_attempts_with_one_key_apply_once(is_call, monkeypatch):
+    """Neither attempt is marked as a retry, so both may join a group commit."""
+    submit = QueryDispatcher.submit
+
+    def twice(self, query, *args, **kwargs):
+        submit(self, query, *args, **kwargs)
+        return submit(self, query, *args, **kwargs)
+
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        with monkeypatch.context() as patch:
+            patch.setattr(QueryDispatcher, "submit", twice)
+            await (database.call(insert_seven) if is_call else insert(database, 7))
+        assert await rows(database) == [7]
+
+    used(use)
