@@ -7,7 +7,6 @@ database.
 
 from __future__ import annotations
 
-import contextlib
 import mmap
 import os
 import struct
@@ -20,6 +19,7 @@ from typing import Final
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
+from raylite.actors.platform.signals import is_from_signal_handler, reraise_if_from_signal_handler
 from raylite.actors.replica.read_counter import ReadQueryCounter
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -150,10 +150,12 @@ class InProcessReplica:
                 ):  # a read is finishing, or this is a forked child, where they never close
                     return None
             for folder in list_generation_folders(directory):
-                with contextlib.suppress(OSError, ValueError):
+                try:
                     _OPEN_REPLICAS_BY_PATH[directory] = replica = cls(folder, config)
                     if replica.is_alive:
                         return replica
+                except (OSError, ValueError) as error:
+                    reraise_if_from_signal_handler(error)
             return None
         finally:
             _OPEN_REPLICAS_LOCK.release()
@@ -219,10 +221,10 @@ class InProcessReplica:
             # a position that was loaded before the query's snapshot might not cover it
             machine.current_machine.memory_barrier()
             max_visible = self._read_log_position(_MAX_VISIBLE_POSITION_OFFSET)
-        except (BlockingIOError, Error):
-            return None
-        # a signal may leave the statement open, and later reads would see its old snapshot
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, BlockingIOError | Error) and not is_from_signal_handler(error):
+                return None
+            # a signal may leave the statement open, and later reads would see its old snapshot
             if engine is not None:
                 self._sqlite_engines.remove(engine)
                 engine.close()
@@ -265,7 +267,8 @@ class InProcessReplica:
             return os.open(
                 self._database_folder / REPLICA_POSITION_FILE_NAME, os.O_RDONLY | os.O_CLOEXEC
             ), None
-        except OSError:
+        except OSError as error:
+            reraise_if_from_signal_handler(error)
             return None
 
     def _read_log_position(self, at: int) -> Bookmark | None:

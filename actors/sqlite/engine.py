@@ -25,6 +25,7 @@ from typing import Final, NoReturn, Self, TypeVar
 
 import apsw
 
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
 from raylite.actors.sqlite.apsw_types import Cursor, Row
 from raylite.actors.sqlite.authorizer import (
     DDL_KEYWORDS,
@@ -149,7 +150,7 @@ class Engine:
     ) -> None:
         """Open the connection. Callers use `open_writer` or one of the `*_reader` class methods."""
         self.path, self._is_read_only, self._are_query_errors_final = path, reader, errors_are_final
-        self._is_reader_on_primary = on_primary
+        self._is_reader_on_primary, self._is_in_client_process = on_primary, in_process
         self.running_query: Query | None = None
         self.in_transaction = self.is_on_event_loop = False
         self.extension_handlers_by_sql: dict[str, Callable[[Statement], WriteTransactionBody]] = {}
@@ -1142,6 +1143,8 @@ class Engine:
     # Failures
 
     def _handle_query_failure(self, caught: Exception) -> Error | None:
+        if self._is_in_client_process:
+            reraise_if_from_signal_handler(caught)
         if self.query_tracer.query_mode is Mode.SCRIPT and self._is_next_statement_compile_error(caught):
             self.query_tracer.finish_statement()
         error, refusal = self._translate_error(caught), self.authorizer.last_refusal_error

@@ -9,6 +9,7 @@ import weakref
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime, describe_exception
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
 from raylite.actors.stream.codec import (
     FRAME_HEADER_STRUCT,
     GOAWAY,
@@ -58,6 +59,7 @@ class BlockingConnection:
             self._socket = unix_socket or socket.create_connection((endpoint.host, endpoint.port), seconds)
             self._socket.settimeout(seconds)
         except OSError as error:
+            reraise_if_from_signal_handler(error)
             raise Unreachable(str(endpoint), f"could not connect: {describe_exception(error)}") from error
         with contextlib.ExitStack() as undo:
             undo.callback(lambda: self._socket.close())  # noqa: PLW0108 - TLS replaces the socket
@@ -72,6 +74,7 @@ class BlockingConnection:
                 _, proof = handshake.receive(self._read_frame())
                 self._socket.sendall(proof)
             except (OSError, ProtocolViolation) as error:
+                reraise_if_from_signal_handler(error)
                 raise Unreachable(str(endpoint), f"could not connect: {describe_exception(error)}") from error
             undo.pop_all()
         self._frame_parser.max_frame_bytes = limits.MAX_FRAME_BYTES
@@ -79,7 +82,7 @@ class BlockingConnection:
         weakref.finalize(self, self._socket.close).atexit = False  # exit handlers may still run queries
 
     def send(self, query: Query, seconds: float) -> None:
-        """Send a query within `seconds`. After an error, the actor has not received it."""
+        """Send a query within `seconds`. After a raylite `Error`, the actor has not received it."""
         if os.getpid() != self._creator_pid:
             raise Unreachable(
                 self._actor_name,
@@ -99,6 +102,7 @@ class BlockingConnection:
             self._socket.settimeout(seconds)
             self._socket.sendall(request)
         except OSError as error:  # the actor discards an incomplete frame
+            reraise_if_from_signal_handler(error)
             self.shut_down()
             raise Unreachable(
                 self._actor_name, f"could not send the query: {describe_exception(error)}"
@@ -120,9 +124,10 @@ class BlockingConnection:
                 raise ProtocolViolation(
                     f"expected the response to the query, received a frame of kind {frame.kind}"
                 )
-        except TimeoutError:
-            return None
         except (OSError, ProtocolViolation) as error:
+            reraise_if_from_signal_handler(error)
+            if isinstance(error, TimeoutError):
+                return None
             self.shut_down()
             raise NoReply(
                 self._actor_name, f"no reply to the query arrived ({describe_exception(error)})"
@@ -136,10 +141,10 @@ class BlockingConnection:
         The descriptor stays open until this object is collected, so that such a thread never uses a reused one.
         """
         if os.getpid() == self._creator_pid:
-            with contextlib.suppress(
-                OSError
-            ):  # `SSLSocket.shutdown` would switch the other thread to plain text
+            try:  # `SSLSocket.shutdown` would switch the other thread to plain text
                 socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+            except OSError as error:
+                reraise_if_from_signal_handler(error)
 
     def _read_frame(self) -> Frame:
         """Read the next frame before the deadline."""

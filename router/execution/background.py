@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import math
 import os
 import threading
 import time
 from collections.abc import Coroutine
-from concurrent.futures import CancelledError, Future
 from functools import partial
-from typing import TypeVar, cast
+from typing import Generic, TypeVar, cast
 
 from raylite.actors.platform.executor import DaemonThreadPoolExecutor
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown, Unreachable
 from raylite.router.execution.exit_order import register_exit_handler
@@ -22,7 +22,7 @@ import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite
 
 ResultT = TypeVar("ResultT")
 _CTRL_C_CHECK_INTERVAL_SECONDS = 0.5
-"""The longest time that a thread blocks on a future before it wakes up, so that it can notice Ctrl-C."""
+"""The longest time that a thread waits for a task before it wakes up, so that it can notice Ctrl-C."""
 _EXECUTOR_THREAD_COUNT = min(32, (os.cpu_count() or 1) + 4)
 """The number of threads in the background loop's executor, which is the same as asyncio's default."""
 
@@ -77,28 +77,20 @@ class BackgroundLoop:
                 "A blocking raylite method was called on raylite's background event loop, where it would deadlock. "
                 "Call the method from another thread, or use the asyncio API."
             )
-        loop, unclaimed = self.loop, [work]  # the thread that pops the coroutine runs or closes it
-        answer: Future[ResultT] | None = None
+        loop, call = self.loop, _BlockingCall(work)
         try:
             if eager:
                 try:
                     calling_thread.run_step(loop, partial(work.send, None))
                 except StopIteration as returned:
-                    unclaimed.clear()
+                    call.unclaimed.clear()
                     return cast("ResultT", returned.value)
-            answer = Future()
-            self.loop.call_soon_threadsafe(_start_task, unclaimed, answer)
-            return _wait_for_result(answer, float("inf") if seconds is None else seconds)
-        except CancelledError:
-            raise OutcomeUnknown(
-                "raylite client", "raylite was shut down while the request was in flight"
-            ) from None
-        finally:
-            if answer is not None:
-                answer.cancel()
-            if unclaimed:
-                with contextlib.suppress(IndexError):
-                    calling_thread.run_step(loop, unclaimed.pop().close)
+            loop = self.loop
+            loop.call_soon_threadsafe(call.start_task)
+            return call.wait(math.inf if seconds is None else seconds)
+        except BaseException:
+            call.abandon(loop)
+            raise
 
     def stop(self) -> None:
         """Cancel all tasks and end the loop's thread. The next use starts a new loop."""
@@ -115,55 +107,69 @@ class BackgroundLoop:
         self._loop = self._thread = None
 
 
-def _start_task(unclaimed: list[Coroutine[object, object, ResultT]], answer: Future[ResultT]) -> None:
-    """Run a coroutine as a task that resolves the future `answer`, which the caller may cancel at any time.
+class _BlockingCall(Generic[ResultT]):
+    """A coroutine that one thread hands to the event loop, and then waits for.
 
-    `asyncio.run_coroutine_threadsafe` creates the future itself, so an interrupt that arrives before the caller has
-    that future would not cancel the coroutine.
+    A signal handler can raise at any point of the waiting thread. `concurrent.futures.Future` is unfit for that: it
+    reports the end of a wait with `TimeoutError`, and the exception can leave its lock held, which blocks the loop.
+
+    Attributes:
+        unclaimed: Holds the coroutine until a thread pops it, to run or to close it.
     """
-    try:
-        work = unclaimed.pop()
-    except IndexError:
-        return
-    if answer.cancelled():
-        work.close()
-        return
-    task = asyncio.ensure_future(work)
-    loop = task.get_loop()
-    answer.add_done_callback(lambda _: None if task.done() else _cancel_task(loop, task))
-    task.add_done_callback(lambda _: _copy_task_result_to_future(task, answer))
 
+    _result: ResultT
+    _error: BaseException | None = None
 
-def _wait_for_result(answer: Future[ResultT], seconds: float) -> ResultT:
-    """Wait for a future's result. Raise `OutcomeUnknown` if it does not arrive within `seconds`.
+    def __init__(self, work: Coroutine[object, object, ResultT]) -> None:
+        self.unclaimed = [work]
+        self._task: asyncio.Task[ResultT] | None = None
+        self._has_ended = threading.Lock()
+        self._has_ended.acquire()
 
-    The thread wakes periodically to notice Ctrl-C. One long wait would miss a signal that is delivered
-    to another thread just as the wait begins.
-    """
-    deadline = time.monotonic() + seconds
-    while not answer.done():
-        left = deadline - time.monotonic()
-        if left <= 0:
-            raise OutcomeUnknown("raylite client", f"the request did not finish within {seconds:g} s")
-        with contextlib.suppress(TimeoutError):  # the coroutine's own TimeoutError is raised below
-            return answer.result(min(left, _CTRL_C_CHECK_INTERVAL_SECONDS))
-    return answer.result()
+    def start_task(self) -> None:
+        """Run the coroutine as a task, unless the caller has abandoned it. Call this on the event loop."""
+        try:
+            work = self.unclaimed.pop()
+        except IndexError:
+            return
+        self._task = asyncio.ensure_future(work)
+        self._task.add_done_callback(self._on_task_done)
 
+    def wait(self, seconds: float) -> ResultT:
+        """Return the task's result. Raise `OutcomeUnknown` if it is cancelled, or does not end within `seconds`.
 
-def _cancel_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[ResultT]) -> None:
-    with contextlib.suppress(RuntimeError):  # the loop is closed, so the task has ended
-        loop.call_soon_threadsafe(task.cancel)
+        The thread wakes periodically to notice Ctrl-C. One long wait would miss a signal that is delivered
+        to another thread just as the wait begins.
+        """
+        deadline = time.monotonic() + seconds
+        left = max(0.0, seconds)
+        while not self._has_ended.acquire(timeout=min(left, _CTRL_C_CHECK_INTERVAL_SECONDS)):
+            if (left := deadline - time.monotonic()) <= 0:
+                raise OutcomeUnknown("raylite client", f"the request did not finish within {seconds:g} s")
+        if self._error is not None:
+            raise self._error
+        return self._result
 
+    def abandon(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Close the coroutine if the loop has not claimed it, and otherwise cancel its task."""
+        try:
+            work = self.unclaimed.pop()
+        except IndexError:
+            calling_thread.call_soon_unless_closed(loop, lambda: self._task and self._task.cancel())
+        else:
+            calling_thread.run_step(loop, work.close)
 
-def _copy_task_result_to_future(task: asyncio.Task[ResultT], answer: Future[ResultT]) -> None:
-    """Copy a finished task's result or exception to `answer`, unless the caller has cancelled that future."""
-    failure = CancelledError() if task.cancelled() else task.exception()
-    if not answer.set_running_or_notify_cancel():
-        return
-    if failure is None:
-        answer.set_result(task.result())
-    else:
-        answer.set_exception(failure)
+    def _on_task_done(self, task: asyncio.Task[ResultT]) -> None:
+        self._task = None
+        if task.cancelled():
+            self._error = OutcomeUnknown(
+                "raylite client", "raylite was shut down while the request was in flight"
+            )
+        elif (error := task.exception()) is not None:
+            self._error = error
+        else:
+            self._result = task.result()
+        self._has_ended.release()
 
 
 def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
@@ -196,4 +202,5 @@ def run_read_only_coroutine(
     try:
         return background.run(work, seconds)
     except OutcomeUnknown as error:
+        reraise_if_from_signal_handler(error)
         raise Unreachable(error.database, error.reason) from None

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Final, NoReturn
 
 import msgspec
 
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
 from raylite.policies import limits
 from raylite.policies.cursor import CursorBatch
 from raylite.policies.errors import CursorLost, Error, NotAllowed, OutcomeUnknown, ParameterError
@@ -18,6 +18,7 @@ from raylite.router.execution.background import background
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.parameters import resolve_timeout_seconds
 from raylite.router.execution.results import Meta, TimedQueryResponse, results_from_response
+from raylite.router.query.calling_thread import call_soon_unless_closed
 from raylite.router.query.cursor import CursorBatchFetcher
 from raylite.router.query.router import Router
 
@@ -55,10 +56,11 @@ class ServerCursorReader:
         self._batch_fetcher = CursorBatchFetcher(router, answer.served_by, answer.cursor)
         self._error: Error | None = None
         self.is_complete = False
-        self._schedule_on_loop(self._batch_fetcher.start)
+        call_soon_unless_closed(loop, self._batch_fetcher.start)
 
     def __del__(self) -> None:
-        self.close()
+        if hasattr(self, "_batch_fetcher"):  # an interrupt can leave the object half constructed
+            self.close()
 
     def keep_cursor_alive(self) -> None:
         """Keep the cursor open, because the program is still reading an earlier batch."""
@@ -85,7 +87,7 @@ class ServerCursorReader:
 
     def close(self) -> None:
         """Close the cursor without waiting for the server. Any thread may call this."""
-        self._schedule_on_loop(self._batch_fetcher.close)
+        call_soon_unless_closed(self._loop, self._batch_fetcher.close)
 
     async def close_and_wait(self) -> None:
         """Close the server-side cursor, and wait briefly for the server to acknowledge that."""
@@ -99,6 +101,7 @@ class ServerCursorReader:
         try:
             rows = _ROW_BATCH_DECODER.decode(batch.encoded_rows)
         except ValueError as error:
+            reraise_if_from_signal_handler(error)
             raise CursorLost(self._database_name, f"a batch of rows is damaged: {error}") from error
         self.is_complete = batch.is_last
         return rows
@@ -113,10 +116,6 @@ class ServerCursorReader:
             error if isinstance(error, Error) else CursorLost(self._database_name, "a fetch was interrupted")
         )
         raise error
-
-    def _schedule_on_loop(self, callback: Callable[[], object]) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed, so the cursor expires
-            self._loop.call_soon_threadsafe(callback)
 
 
 class _RowStreamBase:

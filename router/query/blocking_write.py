@@ -8,6 +8,7 @@ from typing import Final
 
 from raylite.actors.platform.executor import run_in_daemon_thread
 from raylite.actors.platform.machine import boottime
+from raylite.actors.platform.signals import is_from_signal_handler
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply
 from raylite.policies.query import Answer, Failure, Mode, Query
@@ -45,6 +46,8 @@ class BlockingWriteRequest(WriteRequest):
                 self._socket.send(query, query.seconds)
                 outcome = self._socket.receive(min(query.seconds, limits.BLOCKING_WRITE_WAIT_SECONDS))
             except Error as error:
+                if is_from_signal_handler(error):
+                    raise calling_thread.Interrupt(error) from None
                 outcome = error
             if isinstance(outcome, Answer):
                 self._on_attempt_ended()

@@ -2,7 +2,7 @@
 
 A write whose first attempt succeeds never needs the loop, and so wakes no other thread. Both APIs still run the same
 coroutine. That coroutine must await `move_to_event_loop` before it uses asyncio, and be thread-safe up to that point.
-Until it has moved, it can get `KeyboardInterrupt` or `GeneratorExit` where a task would be cancelled.
+Until it has moved, it can get a signal handler's exception or `GeneratorExit` where a task would be cancelled.
 """
 
 from __future__ import annotations
@@ -12,6 +12,15 @@ import contextlib
 import threading
 import types
 from collections.abc import Callable, Generator
+
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
+
+
+class Interrupt(BaseException):
+    """Carries a raylite error that a signal handler raised, so that the coroutine does not take it for the query's."""
+
+    def __init__(self, error: Exception) -> None:
+        self.error = error
 
 
 class _ThreadState(threading.local):
@@ -28,6 +37,8 @@ def run_step(loop: asyncio.AbstractEventLoop, step: Callable[[], object]) -> Non
     try:
         _state.loop = loop
         step()
+    except Interrupt as interrupt:
+        raise interrupt.error from interrupt.error.__cause__
     finally:
         _state.loop = outer
 
@@ -60,5 +71,12 @@ def call_on_event_loop(callback: Callable[[], object]) -> None:
     if _state.loop is None:
         callback()
     else:
-        with contextlib.suppress(RuntimeError):  # the loop is closed, and so are its connections
-            _state.loop.call_soon_threadsafe(callback)
+        call_soon_unless_closed(_state.loop, callback)
+
+
+def call_soon_unless_closed(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    """Schedule a callback from any thread. Do nothing if the loop is closed, because so are its connections."""
+    try:
+        loop.call_soon_threadsafe(callback)
+    except RuntimeError as error:
+        reraise_if_from_signal_handler(error)

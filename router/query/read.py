@@ -16,6 +16,7 @@ import msgspec
 
 from raylite.actors.platform import machine, tracing
 from raylite.actors.platform.machine import boottime
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import (
@@ -76,7 +77,8 @@ def try_read_on_calling_thread(
         try:
             socket.send(brief, seconds)
             response = socket.receive(seconds + limits.CLIENT_WAIT_PAST_TIMEOUT_SECONDS)
-        except Error:  # the event loop handles failures
+        except Error as error:  # the event loop handles failures
+            reraise_if_from_signal_handler(error)
             return None
         finally:
             socket.release()

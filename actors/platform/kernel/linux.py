@@ -12,6 +12,8 @@ import threading
 import time
 from pathlib import Path
 
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
+
 BOOTTIME_CLOCK_ID: int = time.CLOCK_BOOTTIME
 HAS_STRONG_MEMORY_ORDER = os.uname().machine == "x86_64"
 
@@ -79,8 +81,9 @@ def connect_to_unix_socket(name: str) -> socket.socket | None:
         )
         if _PEER_CREDENTIALS_STRUCT.unpack(credentials)[1] == os.geteuid():
             return connected
-    except OSError:  # there is no listener, or its backlog is full
-        pass
+    except OSError as error:  # there is no listener, or its backlog is full
+        connected.close()
+        reraise_if_from_signal_handler(error)
     connected.close()
     return None
 

@@ -17,6 +17,8 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
+
 BOOTTIME_CLOCK_ID: int = time.CLOCK_MONOTONIC_RAW
 """The id of a monotonic clock that keeps counting while the machine sleeps.
 
@@ -143,8 +145,10 @@ def set_tcp_ack_timeout(connected: socket.socket, seconds: int) -> None:
         (socket.IPPROTO_TCP, _TCP_KEEPINTVL, seconds // 3),
         (socket.IPPROTO_TCP, _TCP_KEEPCNT, 2),
     ):
-        with suppress(OSError):  # the peer has reset the connection, which the next read reports
+        try:
             connected.setsockopt(level, option, value)
+        except OSError as error:  # the peer has reset the connection, which the next read reports
+            reraise_if_from_signal_handler(error)
 
 
 def limit_address_space_growth(extra_bytes: int) -> bool:

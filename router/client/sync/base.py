@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import TypeVar
 
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
 from raylite.policies import limits
 from raylite.policies.errors import Invalid, OutcomeUnknown, TransactionLost, Unreachable
 from raylite.policies.query import Mode
@@ -17,6 +17,7 @@ from raylite.router.execution.parameters import resolve_timeout_seconds, validat
 from raylite.router.execution.results import TimedQueryResponse
 from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.features.calls.query_executor import FunctionQueryExecutor, run_without_event_loop
+from raylite.router.query.calling_thread import call_soon_unless_closed
 from raylite.router.query.write import RevocableWritePermit
 
 ResultT = TypeVar("ResultT")
@@ -61,6 +62,7 @@ class BlockingHandle:
         except Invalid as error:  # the frames of the event loop say nothing about a mistake in the query
             raise error.with_traceback(None) from error.__cause__
         except OutcomeUnknown as error:
+            reraise_if_from_signal_handler(error)
             if isinstance(self._asker, TransactionExecutor):
                 call_soon_in_background(partial(self._asker.abort, error.reason))
                 raise TransactionLost(self._asker.database_name, error.reason) from None
@@ -81,5 +83,4 @@ def call_soon_in_background(callback: Callable[[], None]) -> None:
     transaction ends when its event loop does.
     """
     if (loop := background.loop_if_started) is not None:
-        with contextlib.suppress(RuntimeError):
-            loop.call_soon_threadsafe(callback)
+        call_soon_unless_closed(loop, callback)

@@ -7,6 +7,7 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown, TransactionLost
 from raylite.policies.query import Answer, Mode
@@ -44,7 +45,8 @@ class Transaction(BlockingQueryMethods):
 
     def __del__(self) -> None:
         """Roll back an abandoned transaction at once, because other writes wait for it."""
-        if not self._async_transaction.is_over:
+        # An interrupt can leave the object half constructed.
+        if hasattr(self, "_async_transaction") and not self._async_transaction.is_over:
             call_soon_in_background(self._async_transaction.leave)
 
     def __enter__(self) -> Self:
@@ -121,5 +123,6 @@ class Transaction(BlockingQueryMethods):
             OutcomeUnknown
         ) as error:  # the loop is blocked or has ended; without COMMIT, nothing is applied
             call_soon_in_background(self._async_transaction.leave)
+            reraise_if_from_signal_handler(error)
             if seconds:
                 raise TransactionLost(executor.database_name, error.reason) from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import inspect
 import pickle
@@ -11,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raylite.actors.platform.signals import reraise_if_from_signal_handler
 from raylite.policies import limits
 from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
 from raylite.policies.features.calls import (
@@ -134,6 +134,7 @@ class RemoteFunctionCall:
         try:
             return pickle.loads(returned.pickled)
         except Exception as error:
+            reraise_if_from_signal_handler(error)
             reason = f"returned a result that this process cannot unpickle: {type(error).__name__}: {error}"
             if answer.wrote:
                 cause = f"the function {self._function_name} {reason}"
@@ -184,19 +185,24 @@ def _pickle_or_raise(what: str, value: object, with_own_code: bool) -> bytes:
     except NotAllowed:
         raise
     except Exception as error:  # a class can raise anything while it is pickled
+        reraise_if_from_signal_handler(error)
         raise _UnpicklableError(f"{what} cannot be pickled: {type(error).__name__}: {error}") from error
 
 
 def _unpickle_exception(pickled: bytes) -> Exception | None:
     """Unpickle the exception that a `Database.call` function raised. Return None if unpickling fails."""
-    with contextlib.suppress(Exception):
+    try:
         if pickled and isinstance(found := pickle.loads(pickled), Exception):
             return found
+    except Exception as error:  # noqa: BLE001 - a class can raise anything while it is unpickled
+        reraise_if_from_signal_handler(error)
     return None
 
 
 def _print_function_output(returned: FunctionCallOutput) -> None:
     for data, stream in ((returned.stdout, sys.stdout), (returned.stderr, sys.stderr)):
         if data and stream is not None:
-            with contextlib.suppress(OSError, ValueError):  # a closed stream must not hide a commit
+            try:
                 stream.write(data.decode(errors="replace"))
+            except (OSError, ValueError) as error:  # a closed stream must not hide a commit
+                reraise_if_from_signal_handler(error)

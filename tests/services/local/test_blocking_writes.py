@@ -74,8 +74,10 @@ def interrupt_after_response(connection):
 
 
 def test_successful_writes_and_transactions_start_no_task(db, monkeypatch):
-    tasks, start = [], background._start_task
-    monkeypatch.setattr(background, "_start_task", lambda *given: tasks.append(1) or start(*given))
+    tasks, start = [], background._BlockingCall.start_task
+    monkeypatch.setattr(
+        background._BlockingCall, "start_task", lambda *given: tasks.append(1) or start(*given)
+    )
     session = db.with_session()
     db.execute(INSERT, [1])
     session.batch(["INSERT INTO t VALUES (2)"])
@@ -159,7 +161,7 @@ def test_interrupt_during_the_handover_releases_the_session(db, on_next_receive,
     session = db.with_session()
     on_next_receive(lambda connection: connection.receive(30) and None)
     with monkeypatch.context() as patch:
-        patch.setattr(background, "Future", lambda: interrupt(None))
+        patch.setattr(background._BlockingCall, "start_task", property(interrupt))
         with pytest.raises(KeyboardInterrupt) as kept_traceback:
             session.execute(INSERT, [1])
     assert rows(session) == [1], kept_traceback
