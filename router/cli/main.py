@@ -10,7 +10,6 @@ import click
 
 from raylite.actors.cluster import uv_run
 from raylite.policies.errors import Error, Invalid
-from raylite.policies.errors.base import omit_write_outcome
 from raylite.router.cli.commands.cold import cold
 from raylite.router.cli.commands.databases import (
     create,
@@ -95,9 +94,6 @@ _COMMANDS_BY_SYNONYM: Final = {
     "version": "--version",
 }
 """What other tools call raylite's commands. A suggestion by spelling would offer `top` for `stop`."""
-_COMMANDS_THAT_ONLY_READ: Final = frozenset(
-    {"export", "info", "insights", "list", "logs", "queries", "status", "tail", "top", "usage", "verify"}
-)
 
 
 class RootCommandGroup(Group):
@@ -117,8 +113,6 @@ class RootCommandGroup(Group):
             with uv_run.disable_uv_env_upload():
                 return super().invoke(ctx)
         except Error as error:
-            if ctx.invoked_subcommand in _COMMANDS_THAT_ONLY_READ:
-                omit_write_outcome(error)
             output.print_error(error)
             sys.exit(EXIT_INVALID_REQUEST if isinstance(error, Invalid) else EXIT_FAILED)
 
@@ -142,6 +136,8 @@ def main() -> None:
     Start with `raylite up`. Run `raylite COMMAND --help` for the options and examples of a command.
 
     Most commands accept --json to print JSON, and --data DIR to use a data directory other than ~/.raylite.
+
+    A command without --url works on the local system, and changes nothing if $RAYLITE_URL names another system.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         escape_unencodable_characters(sys.stdout)

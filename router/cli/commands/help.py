@@ -11,6 +11,10 @@ from typing import Any, TypeVar
 
 import click
 
+from raylite.policies.errors import Error
+from raylite.policies.errors.base import omit_write_outcome
+from raylite.router.cli.commands.effects import Effect, effect_of, refuse_change_meant_for_another_system
+
 _CommandFunctionT = TypeVar("_CommandFunctionT", bound=Callable[..., Any])
 HelpGlossariesByHeading = Mapping[str, Mapping[str, str]]
 
@@ -49,6 +53,18 @@ class Command(click.Command):
         super().__init__(*args, **kwargs)
         self.examples = examples
         self.help_glossaries = help_glossaries or {}
+
+    def invoke(self, ctx: click.Context) -> object:
+        """Run the command, unless it would change another system than the user means."""
+        if isinstance(self, click.Group):
+            return super().invoke(ctx)
+        try:
+            refuse_change_meant_for_another_system(ctx)
+            return super().invoke(ctx)
+        except Error as error:
+            if effect_of(ctx) is Effect.READS:
+                omit_write_outcome(error)
+            raise
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the start of `--help`: the command's description, then the help for each positional argument."""

@@ -1,0 +1,112 @@
+"""What each command does to the local system, and the check that RAYLITE_URL names no other system."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
+from typing import Final
+
+import click
+
+from raylite.actors.platform.paths import data_directory
+from raylite.policies import limits
+from raylite.policies.errors import Error, NotAllowed, Unreachable, UnsupportedVersion
+from raylite.router.remote.address import URL_VARIABLE, DatabaseUrl
+
+
+class Effect(Enum):
+    """What a command does to the local system."""
+
+    UNRELATED = auto()
+    """The command works only on its arguments, or on a temporary system."""
+    READS = auto()
+    STARTS_OR_STOPS = auto()
+    """The command starts or stops the system or its gateway, so the gateway need not be running."""
+    CHANGES = auto()
+
+
+_EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]] = {
+    **dict.fromkeys(
+        ("cold copy", "cold new-key", "cold rotate-key", "demo", "migrations create", "simulate"),
+        Effect.UNRELATED,
+    ),
+    **dict.fromkeys(
+        ("export", "info", "insights", "list", "logs", "migrations list", "queries", "status"), Effect.READS
+    ),
+    **dict.fromkeys(("time-travel info", "token list", "top", "usage", "verify"), Effect.READS),
+    **dict.fromkeys(("down", "restore", "serve", "up"), Effect.STARTS_OR_STOPS),
+    "durability": lambda given: Effect.CHANGES if given["choice"] else Effect.READS,
+    "placement": lambda given: Effect.CHANGES if given["mode"] else Effect.READS,
+    "recover": lambda given: Effect.CHANGES if given["name"] else Effect.STARTS_OR_STOPS,
+    "tail": lambda given: Effect.CHANGES if given["enable"] else Effect.READS,
+}
+"""Every other command counts as one that changes the system. A new command is therefore checked by default."""
+
+
+def effect_of(context: click.Context) -> Effect:
+    """Return the effect of a command with the arguments that it was given."""
+    effect = _EFFECTS.get(_command_name(context), Effect.CHANGES)
+    return effect if isinstance(effect, Effect) else effect(context.params)
+
+
+def refuse_change_meant_for_another_system(context: click.Context) -> None:
+    """Raise if a command would change the local system, although the user may mean the system at RAYLITE_URL.
+
+    A command that has `--url` follows the variable. `--data` selects a local system explicitly.
+
+    Raises:
+        NotAllowed: The URL names another system.
+        Unreachable: The URL does not tell which system it names.
+    """
+    url, effect, given = os.environ.get(URL_VARIABLE), effect_of(context), context.params
+    if not url or effect in (Effect.UNRELATED, Effect.READS) or "url" in given or given.get("data_dir"):
+        return
+    command = f"`raylite {_command_name(context)}`"
+    advice = (
+        f"{command} works only on the local system. "
+        f"If you mean that system, unset {URL_VARIABLE} or add --data {shlex.quote(str(data_directory(None)))}."
+    )
+    try:
+        gateway = DatabaseUrl.parse(url).gateway
+        named = _system_id_at(gateway)
+    except Error as error:
+        if effect is Effect.STARTS_OR_STOPS:
+            return
+        raise Unreachable(
+            f"cannot tell whether {URL_VARIABLE} names the local system",
+            error.summary,
+            f"{advice} If the URL is that of its gateway, start the gateway with `raylite serve`.",
+        ) from None
+    if named != _local_system_id():
+        raise NotAllowed(
+            f"changing the local system while {URL_VARIABLE} names another one ({gateway})",
+            f"{advice} For the other system, run the command on one of its nodes.",
+        )
+
+
+def _command_name(context: click.Context) -> str:
+    parent = context.parent
+    return "" if parent is None else f"{_command_name(parent)} {context.command.name}".strip()
+
+
+def _system_id_at(gateway: str) -> str:
+    from raylite.router.execution.background import background
+    from raylite.router.remote.gateway import GatewayClient
+
+    return background.run(GatewayClient(gateway, token="").system_id(limits.CONNECT_TIMEOUT_SECONDS))
+
+
+def _local_system_id() -> str | None:
+    """Return the id of the system that a command would join, else that of the data directory, else None."""
+    from raylite.actors.startup.data_directory import DataDirectory
+    from raylite.router.cli.session import CliSession
+    from raylite.router.client import api
+
+    try:
+        with CliSession.connect_to_running_system(None):
+            return api.settings().system_id
+    except (Unreachable, UnsupportedVersion):
+        record = DataDirectory(data_directory(None)).read_contents().system_record
+        return record and record.system_id
