@@ -137,7 +137,7 @@ def _read_current_marker(store: Store) -> _CurrentOwnerMarker | None:
     if data is None:
         return None
     marker = decode_single_envelope(
-        _OWNER_MARKER_MAGIC, data, OwnerMarker, f"{store.path_or_url}/{name}", DATA_FORMAT_VERSION
+        _OWNER_MARKER_MAGIC, data, OwnerMarker, f"{name} in {store.path_or_url}", DATA_FORMAT_VERSION
     )
     return _CurrentOwnerMarker(
         marker, envelope_version(data), f"{SUCCESSOR_OWNER_MARKERS_FOLDER}/{len(successors) + 1:08x}"

@@ -12,7 +12,8 @@ import os
 import re
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from urllib.parse import unquote, urlsplit
 
 import obstore
 from obstore.exceptions import (
@@ -21,9 +22,10 @@ from obstore.exceptions import (
     PermissionDeniedError,
     UnauthenticatedError,
 )
-from obstore.store import from_url
+from obstore.store import S3Store, from_url
 
 from raylite.actors.cold import aws_profile
+from raylite.actors.cold.bucket_url import OPTIONS_BY_SCHEME, BucketUrl
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.actors.platform.machine import describe_exception, token_hex
@@ -55,6 +57,7 @@ _READ_TO_END_OFFSET: Final = 1 << 62
 _OS_ERROR_PATTERN: Final = re.compile(r"\(os error (\d+)\)")
 _XML_ERROR_RESPONSE_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
 _NO_BUCKET_PATTERN: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
+_WRONG_REGION_PATTERN: Final = re.compile(r"redirect without LOCATION|AuthorizationHeaderMalformed")
 _HTTP_PRECONDITION_FAILED_TEXT: Final = "412 Precondition Failed"
 _PUT_CONFLICT_BACKOFF: Final = Backoff(OBJECT_PUT_CONFLICT_RETRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS)
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
@@ -228,6 +231,12 @@ def translate_error(address: str, error: Exception) -> Error:
         )
     if number in _DISK_FULL_ERRNOS:
         return StorageFull(f"cold storage {address}", text)
+    if _WRONG_REGION_PATTERN.search(text):
+        return Unreachable(
+            f"cold storage {address}",
+            f"the bucket seems to be in another region ({text})",
+            "Name the bucket's region in its URL, as in s3://bucket/path?region=eu-west-1.",
+        )
     return Unreachable(f"cold storage {address}", f"a request failed: {text}")
 
 
@@ -235,16 +244,19 @@ def translate_error(address: str, error: Exception) -> Error:
 def open_remote_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECONDS) -> ObjectStore:
     """Open the store at `s3://bucket/path`, `gs://bucket/path` or `az://container/path`, without sending a request.
 
-    Credentials, regions and endpoints come from the environment, and for S3 also from the AWS profile. Raises
+    What the URL's options do not say comes from the environment, and for S3 also from the AWS profile. Raises
     `ParameterError` if the address or the environment is incomplete. A process shares one client and its
     connections for each address, because a new client takes 16 ms to read certificates.
     """
-    profile = aws_profile.obstore_options_from_profile() if address.startswith("s3://") else {}
-    allow_http = _allows_plain_http() or profile.get("endpoint", "").startswith("http://")
+    url = BucketUrl.parse(address)
+    given: dict[str, Any] = dict(url.options)
+    if url.scheme == "s3":
+        given = aws_profile.obstore_options_from_profile(given.pop("profile", None)) | given
+    allow_http = _allows_plain_http() or given.get("endpoint", "").startswith("http://")
     options: ClientConfig = {"timeout": timedelta(seconds=seconds), "allow_http": allow_http}
     retries: RetryConfig = {"max_retries": _MAX_REQUEST_RETRIES, "retry_timeout": timedelta(seconds=seconds)}
     try:
-        backend = from_url(address, client_options=options, retry_config=retries, **profile)
+        backend = _open_backend(url, client_options=options, retry_config=retries, **given)
     except (BaseError, ValueError) as error:
         raise ParameterError(
             f"cold storage {address} cannot be opened: {_first_error_line(error, address)}",
@@ -253,8 +265,21 @@ def open_remote_store(address: str, seconds: float = OBJECT_STORE_TIMEOUT_SECOND
     return ObjectStore(address, backend, seconds + 1)
 
 
+def _open_backend(url: BucketUrl, endpoint: str = "", account: str = "", **options: Any) -> Backend:
+    if account:
+        options["account_name"] = account
+    if endpoint and url.scheme == "s3":
+        # AWS_ENDPOINT_URL_S3 would override the option `endpoint`, and `from_url` rejects the stronger option.
+        parts = urlsplit(url.base)
+        options |= {"aws_endpoint_url_s3": endpoint, "prefix": unquote(parts.path).strip("/") or None}
+        return S3Store(parts.netloc, **options)
+    if endpoint:
+        options["base_url" if url.scheme == "gs" else "endpoint"] = endpoint
+    return from_url(url.base, **options)
+
+
 STORE_OPENERS_BY_SCHEME: Final[dict[str, Callable[[str, float], Store]]] = dict.fromkeys(
-    ("s3", "gs", "az"), open_remote_store
+    OPTIONS_BY_SCHEME, open_remote_store
 )
 """The function that opens a store, for each URL scheme. The simulator adds a scheme of its own."""
 

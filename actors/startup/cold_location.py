@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raylite.actors.cold import encryption, keys, marker, names
+from raylite.actors.cold.bucket_url import OPTIONS_BY_SCHEME, BucketUrl
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.store import Store
@@ -86,7 +87,7 @@ def _claim_jurisdiction_stores(main: Store, record: SystemRecord, setting: str) 
             raise NotAllowed(
                 f"starting without the existing cold storage of the jurisdiction {name!r}",
                 f"Pass --jurisdiction {name}=REGIONS@LOCATION with that store or a copy. If its databases are gone "
-                f"permanently, delete the object {main.path_or_url}/{names.JURISDICTIONS_FOLDER}/{name}.",
+                f"permanently, delete the object {names.JURISDICTIONS_FOLDER}/{name} in {main.path_or_url}.",
             )
     for name, store in stores.items():
         _claim_store(store, record, name)
@@ -117,9 +118,10 @@ def choose_cold_storage_address(directory: DataDirectory, given: str) -> str:
 
 
 def absolute_cold_storage_address(address: str) -> str:
-    """Return an address of cold storage that does not depend on the working directory."""
+    """Return an address of cold storage that does not depend on the working directory or the order of options."""
+    scheme, is_url, _ = address.partition("://")
+    if is_url and scheme in OPTIONS_BY_SCHEME:
+        return str(BucketUrl.parse(address))
     return (
-        address
-        if address in ("", COLD_STORAGE_OFF) or "://" in address
-        else str(Path(address).expanduser().resolve())
+        address if is_url or address in ("", COLD_STORAGE_OFF) else str(Path(address).expanduser().resolve())
     )

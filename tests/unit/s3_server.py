@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import itertools
 import logging
+import re
+import threading
 import urllib.request
 from collections.abc import Iterable
 from typing import Self
 
 import pytest
 from moto.s3.models import s3_backends
-from moto.server import ThreadedMotoServer
+from moto.server import DomainDispatcherApplication, create_backend_app
+from werkzeug.serving import make_server
 
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.store import Store
@@ -23,21 +26,55 @@ _BUCKETS = map("bucket-{}".format, itertools.count(1))
 
 
 class Server:
-    """A context manager."""
+    """A context manager.
 
-    def __init__(self) -> None:
+    Attributes:
+        region, key: If set, a signed request must name this region and this access key.
+        ignores_conditional_writes: Whether a write replaces an object despite `If-None-Match`.
+    """
+
+    def __init__(self, region: str = "", key: str = "") -> None:
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
-        self._server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
+        self.region, self.key, self.ignores_conditional_writes = region, key, False
+        self._moto = DomainDispatcherApplication(create_backend_app)
         self.endpoint = self._bucket = ""
 
     def __enter__(self) -> Self:
-        self._server.start()
-        host, port = self._server.get_host_and_port()
-        self.endpoint = f"http://{host}:{port}"
+        self._server = make_server("127.0.0.1", 0, self._respond, threaded=True)
+        threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True).start()
+        self.endpoint = f"http://127.0.0.1:{self._server.port}"
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._server.stop()
+        self._server.shutdown()
+        self._server.server_close()
+
+    def _respond(self, request, start_response):
+        if self.ignores_conditional_writes:
+            request.pop("HTTP_IF_NONE_MATCH", None)
+        if signer := re.search(r"Credential=(\w+)/\d+/([\w-]+)/", request.get("HTTP_AUTHORIZATION", "")):
+            is_wrong_region = self.region not in ("", signer[2])
+            if is_wrong_region or self.key not in ("", signer[1]):
+                request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
+                start_response("301 Moved Permanently" if is_wrong_region else "403 Forbidden", [])
+                return [b""]
+        return self._moto(request, start_response)
+
+    def make_bucket(self, bucket: str = "") -> str:
+        """Create a bucket, by default with a new name, and return its name."""
+        bucket = bucket or next(_BUCKETS)
+        request = urllib.request.Request(f"{self.endpoint}/{bucket}", method="PUT")
+        with urllib.request.urlopen(request, timeout=20) as answer:
+            assert answer.status == 200
+        return bucket
+
+    @staticmethod
+    def objects(bucket: str) -> dict[str, bytes]:
+        """Return a bucket's objects, past HTTP."""
+        account, partition = _OWNER
+        return {
+            name: one.value for name, one in s3_backends[account][partition].get_bucket(bucket).keys.items()
+        }
 
     def fill(self, names: Iterable[str]) -> None:
         """Puts empty objects into the bucket that was opened last, past HTTP."""
@@ -52,9 +89,5 @@ class Server:
         environment.setenv("AWS_REGION", "us-east-1")
         environment.setenv("AWS_ACCESS_KEY_ID", "test")
         environment.setenv("AWS_SECRET_ACCESS_KEY", "test")
-        self._bucket = bucket = next(_BUCKETS)
-        if make:
-            request = urllib.request.Request(f"{self.endpoint}/{bucket}", method="PUT")
-            with urllib.request.urlopen(request, timeout=20) as answer:
-                assert answer.status == 200
-        return open_store(f"s3://{bucket}/{_PREFIX}", seconds)
+        self._bucket = self.make_bucket() if make else next(_BUCKETS)
+        return open_store(f"s3://{self._bucket}/{_PREFIX}", seconds)

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
@@ -41,14 +42,19 @@ def put(tmp_path, monkeypatch):
     monkeypatch.setenv("AWS_METADATA_ENDPOINT", endpoint)
     (tmp_path / ".aws").mkdir()
 
-    def run(config, credentials="", **variables):
+    def run(config, credentials="", options="", **variables):
         (tmp_path / ".aws/config").write_text(f"{config}\nendpoint_url = {endpoint}\n")
         (tmp_path / ".aws/credentials").write_text(credentials)
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
-        open_remote_store.__wrapped__("s3://bucket/prefix", 20).put("object", b"1")
+        run.store = open_remote_store.__wrapped__(f"s3://bucket/prefix{options}", 20)
+        return run.again()
+
+    def again():
+        run.store.put("object", b"1")
         return server.signers.pop()
 
+    run.again = again
     yield run
     server.shutdown()
     server.server_close()
@@ -81,6 +87,31 @@ def test_temporary_credentials_from_a_process(put, tmp_path):
 def test_variables_take_precedence(put):
     variables = {"AWS_ACCESS_KEY_ID": "D", "AWS_SECRET_ACCESS_KEY": "dummy", "AWS_REGION": "us-west-2"}
     assert put("[default]\nregion = eu-west-3", keys("default", "A"), **variables) == ("D", "us-west-2", None)
+
+
+def test_profile_of_a_location_takes_precedence_over_variables(put):
+    variables = {
+        "AWS_ACCESS_KEY_ID": "D",
+        "AWS_SECRET_ACCESS_KEY": "dummy",
+        "AWS_SESSION_TOKEN": "t",
+        "AWS_SKIP_SIGNATURE": "true",
+        "AWS_REGION": "us-west-2",
+        "AWS_PROFILE": "default",
+        "AWS_ENDPOINT_URL_S3": GENERAL,
+    }
+    files = "[profile eu]\nregion = eu-west-3", keys("default", "A") + keys("eu", "B")
+    assert put(*files, "?profile=eu", **variables) == ("B", "eu-west-3", None)
+    assert put(*files, "?profile=eu&region=eu-north-1", **variables) == ("B", "eu-north-1", None)
+    with pytest.raises(ParameterError, match=r"(?s)missing.*the profile in the URL"):
+        put(*files, "?profile=missing")
+
+
+def test_changed_credentials_are_picked_up(put, tmp_path):
+    assert put("[default]\nregion = eu-west-3", keys("default", "OLD"))[0] == "OLD"
+    (tmp_path / ".aws/credentials").write_text(keys("default", "NEWER"))
+    deadline = time.monotonic() + 10
+    while put.again()[0] != "NEWER":
+        assert time.monotonic() < deadline
 
 
 def test_unknown_profile_is_refused(put):
