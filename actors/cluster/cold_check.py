@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from raylite.actors.cluster import nodes, survey
-from raylite.actors.cold import encryption, marker
+from raylite.actors.cold import encryption, marker, probe
 from raylite.actors.cold.folder_store import open_store
 from raylite.policies import limits
 from raylite.policies.system import Settings
@@ -35,4 +35,5 @@ def probe_cold_storage(settings: Settings) -> bool:
         marker.check_store_owner(store, settings.system_id)
         encryption.check_key(store, marker.read_store_owner(store))
         store.now()  # writes, lists and deletes an object
+        probe.check_conditional_writes(store)
     return True

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raylite.actors.cold import encryption, marker, names
+from raylite.actors.cold import encryption, marker, names, probe
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.connections import connect
 from raylite.actors.cold.folder_store import open_store
@@ -82,6 +82,7 @@ def _system_record_from_cold_storage(address: str) -> SystemRecord:
             "the catalogue of databases is missing, because it was never uploaded",
             "Recover from a backup, or from the followers' disks with `raylite up`.",
         )
+    probe.check_conditional_writes(store)
     return SystemRecord(
         SYSTEM_JSON_FORMAT_VERSION,
         token_hex(16),

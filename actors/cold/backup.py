@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.cold import encryption, keys, marker, names
+from raylite.actors.cold import encryption, keys, marker, names, probe
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.restore import map_with_read_ahead, restore
@@ -27,7 +27,8 @@ def copy_store(source: Store, target: Store, on_progress: CopyProgressCallback) 
     If the copy is interrupted, `target` can still restore all that it could before, and the next call
     continues. Encrypted objects are copied as they are. Plain objects are encrypted if this node has a key.
 
-    Raises `ForeignDirectory` if `target` belongs to another system or jurisdiction, and the errors of both stores.
+    Raises `ForeignDirectory` if `target` belongs to another system or jurisdiction, `NotAllowed` if it is the source or
+    ignores conditional writes, and the errors of both stores.
     """
     owner = marker.read_store_owner(source)
     converts = not owner.is_encrypted and bool(keys.load_operator_keys())
@@ -35,6 +36,12 @@ def copy_store(source: Store, target: Store, on_progress: CopyProgressCallback) 
         marker.check_jurisdiction(
             target, marker.check_owner_and_upgrade_format(target, owner.system_id), owner.jurisdiction
         )
+    if probe.is_same_store(target, source):
+        raise NotAllowed(
+            f"using {target.path_or_url} as both the original and the copy",
+            "Keep a copy in a different folder or bucket, preferably on other disks.",
+        )
+    probe.check_conditional_writes(target)
     existing = {one.name for one in target.list(names.DATABASES_FOLDER)}
     was_encrypted = bool(target.list(names.OPERATOR_KEYS_FOLDER))
     is_used = existing or was_encrypted or marker.find_store_owner(target)

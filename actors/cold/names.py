@@ -21,6 +21,7 @@ DATABASES_FOLDER: Final = "databases"
 DATA_KEYS_FOLDER: Final = "keys"
 OPERATOR_KEYS_FOLDER: Final = "operator-keys"
 JURISDICTIONS_FOLDER: Final = "jurisdictions"
+PROBES_FOLDER: Final = "clock"
 RETENTION_TIMESTAMPS_FOLDER: Final = "times"
 _DATABASE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _UPLOAD_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}")

@@ -26,6 +26,7 @@ from obstore.store import S3Store, from_url
 
 from raylite.actors.cold import aws_profile
 from raylite.actors.cold.bucket_url import OPTIONS_BY_SCHEME, BucketUrl
+from raylite.actors.cold.names import PROBES_FOLDER
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.actors.platform.machine import describe_exception, token_hex
@@ -49,7 +50,6 @@ from raylite.policies.limits import MAX_HUNG_OBJECT_STORE_CALLS
 
 ResultT = TypeVar("ResultT")
 
-_STORE_CLOCK_PROBE_FOLDER: Final = "clock"
 _MAX_ERROR_MESSAGE_CHARACTERS: Final = 300
 _MAX_REQUEST_RETRIES: Final = 3
 _OBJECTS_PER_LIST_PAGE: Final = 1000
@@ -86,9 +86,9 @@ class StoreWithTimeouts(Store):
 
         The probe is then deleted.
         """
-        name = f"{_STORE_CLOCK_PROBE_FOLDER}/{token_hex(8)}"
+        name = f"{PROBES_FOLDER}/{token_hex(8)}"
         self.put(name, b"raylite")
-        probes = self.list(_STORE_CLOCK_PROBE_FOLDER)
+        probes = self.list(PROBES_FOLDER)
         now = next((one.modified_at for one in probes if one.name == name), None)
         if now is None:
             raise Unreachable(

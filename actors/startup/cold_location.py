@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
-from raylite.actors.cold import encryption, keys, marker, names
+from raylite.actors.cold import encryption, keys, marker, names, probe
 from raylite.actors.cold.bucket_url import OPTIONS_BY_SCHEME, BucketUrl
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.store import Store
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.policies.errors import NotAllowed
+from raylite.policies import limits
+from raylite.policies.errors import NotAllowed, ParameterError, Unavailable
 from raylite.policies.jurisdictions import NO_JURISDICTIONS, parse_jurisdictions
 from raylite.policies.system import SystemRecord
 
@@ -29,7 +31,8 @@ def claim_cold_storage(
 
     Raises:
         ParameterError: The address is invalid.
-        NotAllowed: The data directory is a copy, and would use the original's cold storage by default.
+        NotAllowed: The data directory is a copy, and would use the original's cold storage by default. Or a
+            store ignores conditional writes.
         ForeignDirectory: The store belongs to another system.
     """
     address = choose_cold_storage_address(directory, given)
@@ -52,12 +55,24 @@ def claim_cold_storage(
             _claim_store(open_store(address), record, "")
         if has_moved or is_recovering or jurisdictions != directory.read_config().jurisdictions:
             _claim_jurisdiction_stores(open_store(address), record, jurisdictions)
+        else:
+            _check_buckets_again([address, *(one.cold for one in parse_jurisdictions(jurisdictions))])
     directory.set_cold_storage_address(address)
     return "" if address == COLD_STORAGE_OFF else address
 
 
+def _check_buckets_again(addresses: list[str]) -> None:
+    """Refuse a bucket that has begun to ignore conditional writes. A start continues without an unreachable one."""
+    for address in addresses:
+        if "://" in address:
+            with suppress(ParameterError, Unavailable):
+                probe.check_conditional_writes(open_store(address, limits.ACTOR_CALL_TIMEOUT_SECONDS))
+
+
 def _claim_store(store: Store, record: SystemRecord, jurisdiction: str) -> None:
-    if (owner := marker.find_store_owner(store)) is None:
+    owner = marker.find_store_owner(store)
+    probe.check_conditional_writes(store)
+    if owner is None:
         if store.list(names.OPERATOR_KEYS_FOLDER) and store.list(names.DATABASES_FOLDER):
             raise NotAllowed(
                 f"using the unfinished copy {store.path_or_url}", "Run `raylite cold copy` again."

@@ -88,7 +88,7 @@ def back_up(place: str, data_dir: Path | None, jurisdiction: str = "") -> list[B
             f"backing up the jurisdiction {jurisdiction!r} from a node outside it",
             f"The verification writes temporary files. Run the command on a node in {' or '.join(chosen.regions)}.",
         )
-    source, target = open_store(chosen.cold), _open_backup_store(place, chosen.cold)
+    source, target = open_store(chosen.cold), _open_backup_store(place)
     marker.check_store_owner(source, settings.system_id)
     encryption.check_key(source, marker.read_store_owner(source))
     with transfer_progress_bar("Backing up") as report_progress:
@@ -122,14 +122,8 @@ def back_up(place: str, data_dir: Path | None, jurisdiction: str = "") -> list[B
     return found
 
 
-def _open_backup_store(place: str, cold: str) -> Store:
-    address = cold_location.absolute_cold_storage_address(place)
-    if address == cold:
-        raise NotAllowed(
-            f"Using {address} as both the backup and cold storage",
-            "Keep the backup in a different folder or bucket, preferably on other disks.",
-        )
-    return open_store(address)
+def _open_backup_store(place: str) -> Store:
+    return open_store(cold_location.absolute_cold_storage_address(place))
 
 
 async def flush_to_cold_storage(
@@ -199,7 +193,7 @@ def restore(
     if (
         held.system_record is None and not held.journals
     ):  # otherwise `recover` resumes, or reports why it cannot
-        source = _open_backup_store(place, own)
+        source = _open_backup_store(place)
         marker.check_jurisdiction(source, marker.read_store_owner(source), "")
         with transfer_progress_bar("Restoring the backup") as report_progress:
             copy_store(

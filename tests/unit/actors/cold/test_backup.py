@@ -13,7 +13,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.backup import copy_store, verify_backup
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
-from raylite.policies.errors import ForeignDirectory, Unreachable
+from raylite.policies.errors import ForeignDirectory, NotAllowed, Unreachable
 
 
 @pytest.fixture(scope="module")
@@ -120,3 +120,10 @@ def test_a_corrupt_backup_and_an_empty_one_are_noticed(log: Log, tmp_path: Path)
     assert verify_backup(store, "another", tmp_path, READ_CONNECTION_EXTENSIONS).problems == (
         "no snapshot of this database was found",
     )
+
+
+def test_a_backup_needs_no_permission_to_delete(log: Log, tmp_path: Path) -> None:
+    target = MemoryStore()
+    target.fail = lambda operation, _name: NotAllowed("deleting", "") if operation == "delete" else None
+    copy_store(original(log), target, silent)
+    assert not verify_backup(target, DATABASE, tmp_path, READ_CONNECTION_EXTENSIONS).problems
