@@ -21,17 +21,19 @@ CopyProgressCallback = Callable[[int, int], None]
 """A callback that receives the number of bytes copied so far, and the total."""
 
 
-def copy_store(source: Store, target: Store, on_progress: CopyProgressCallback) -> int:
+def copy_store(
+    source: Store, target: Store, on_progress: CopyProgressCallback, *, converts: bool = False
+) -> int:
     """Copy the objects that `target` lacks from `source`, and return their size in bytes. Nothing is deleted.
 
     If the copy is interrupted, `target` can still restore all that it could before, and the next call
-    continues. Encrypted objects are copied as they are. Plain objects are encrypted if this node has a key.
+    continues. Objects are copied as they are, unless `converts` asks to encrypt a plain source with this node's key.
+    A conversion makes the objects look authentic, so only an operator who trusts the source may ask for it.
 
     Raises `ForeignDirectory` if `target` belongs to another system or jurisdiction, `NotAllowed` if it is the source or
     ignores conditional writes, and the errors of both stores.
     """
     owner = marker.read_store_owner(source)
-    converts = not owner.is_encrypted and bool(keys.load_operator_keys())
     if target.read(marker.FIRST_OWNER_MARKER_NAME) is not None:
         marker.check_jurisdiction(
             target, marker.check_owner_and_upgrade_format(target, owner.system_id), owner.jurisdiction

@@ -15,7 +15,7 @@ from raylite.policies.query import Failure, error_from_failure
 from raylite.policies.quorum import majority
 
 
-def check_stored_format_versions(path: Path, cold: str = "", *, needs_key: bool = True) -> None:
+def check_stored_format_versions(path: Path, cold: str = "") -> None:
     """Raise `UnsupportedVersion` if this release cannot read the data directory's or cold storage's format.
 
     Nothing is changed. Other faults are ignored here and left to startup, which can continue without cold
@@ -24,7 +24,9 @@ def check_stored_format_versions(path: Path, cold: str = "", *, needs_key: bool 
     Args:
         path: The data directory. It need not exist.
         cold: The address of cold storage, or "" for the stored or default address.
-        needs_key: Whether to raise `NotAllowed` if this node's encryption key does not fit the store.
+
+    Raises:
+        NotAllowed: This node's encryption key does not fit the store.
     """
     directory = DataDirectory(path)
     directory.check_format_version()
@@ -34,7 +36,7 @@ def check_stored_format_versions(path: Path, cold: str = "", *, needs_key: bool 
         store = open_existing_store(address, limits.ACTOR_CALL_TIMEOUT_SECONDS)
         if store is not None:
             owner = marker.find_store_owner(store)
-    if needs_key and store and owner:
+    if store and owner:
         with suppress(Unavailable):
             encryption.check_key(store, owner)
 

@@ -43,13 +43,20 @@ def copy(source: str, target: str, as_json: bool) -> None:
     The command copies only the objects that TARGET lacks. Before TARGET replaces a system's cold storage, stop raylite
     and run the command once more. Otherwise the copy lacks the last writes.
     """
-    from raylite.actors.cold import backup, marker
+    from raylite.actors.cold import backup, keys, marker
     from raylite.actors.cold.folder_store import open_store
     from raylite.actors.startup.cold_location import absolute_cold_storage_address
 
     original, copied = (open_store(absolute_cold_storage_address(one)) for one in (source, target))
+    converts = not marker.read_store_owner(original).is_encrypted and bool(keys.load_operator_keys())
+    if converts:
+        output.print_note(
+            f"{original.path_or_url} is not encrypted, so your key cannot show who wrote it. The copy is encrypted."
+        )
     with show_progress_spinner("Copying") as show:
-        size = backup.copy_store(original, copied, lambda done, total: show(f"{done:,} of {total:,} bytes"))
+        size = backup.copy_store(
+            original, copied, lambda done, total: show(f"{done:,} of {total:,} bytes"), converts=converts
+        )
     is_encrypted = marker.read_store_owner(copied).is_encrypted
     output.print_key_value_pairs({"copied_bytes": size, "encrypted": is_encrypted}, as_json=as_json)
 

@@ -234,9 +234,10 @@ def restore(
     """Restore all databases from a backup and start raylite.
 
     The command copies the backup into cold storage, rebuilds every database from that copy, and starts raylite. The
-    data directory must be empty. The backup is not modified.
+    data directory must be empty. The backup is not modified. If an encryption key is set, the backup must be encrypted
+    with it.
 
-    First copy each jurisdiction's backup with `raylite cold copy`, and give that copy with --jurisdiction.
+    First copy each jurisdiction's backup with `raylite cold copy` and no key, and give that copy with --jurisdiction.
 
     To return one database to an earlier state, use `raylite time-travel restore`.
     """

@@ -181,7 +181,7 @@ def restore(
     retention_days_to_seconds(retention)  # validate before the long copy
     path = data_directory(data_dir)
     for store in (cold, place):
-        data_format.check_stored_format_versions(path, store, needs_key=store != place)
+        data_format.check_stored_format_versions(path, store)
     if cluster.find_running_cluster(path) is not None:
         raise NotAllowed(
             f"Restoring into the data directory of a running system ({path})",
@@ -194,7 +194,9 @@ def restore(
         held.system_record is None and not held.journals
     ):  # otherwise `recover` resumes, or reports why it cannot
         source = _open_backup_store(place)
-        marker.check_jurisdiction(source, marker.read_store_owner(source), "")
+        owner = marker.read_store_owner(source)
+        marker.check_jurisdiction(source, owner, "")
+        encryption.check_key(source, owner)
         with transfer_progress_bar("Restoring the backup") as report_progress:
             copy_store(
                 source,

@@ -53,7 +53,9 @@ def test_a_store_is_converted_and_its_key_rotated(tmp_path, monkeypatch):
         raylite.local(data)
     (data / "cold").rename(tmp_path / "plain")
     assert "unencrypted" in refusal("cold", "rotate-key", tmp_path / "plain")
-    assert json.loads(cli("cold", "copy", tmp_path / "plain", data / "cold", "--json").stdout)["encrypted"]
+    converted = cli("cold", "copy", tmp_path / "plain", data / "cold", "--json")
+    assert json.loads(converted.stdout)["encrypted"]
+    assert "is not encrypted" in " ".join(converted.stderr.split())
     with raylite.local(data):
         filled("other")
         raylite.connect("shop").execute("DELETE FROM t")

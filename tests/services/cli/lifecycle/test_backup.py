@@ -4,7 +4,7 @@ import json
 
 import pytest
 from tests.cluster.cold_reading import cold_rows
-from tests.services.local_cli import cli
+from tests.services.local_cli import cli, refusal
 from tests.unit.s3_server import Server
 
 import raylite
@@ -12,7 +12,10 @@ from raylite.actors.cluster import ray_calls
 from raylite.actors.cold import marker
 from raylite.actors.cold.object_store import STORE_OPENERS_BY_SCHEME
 from raylite.policies import limits
+from raylite.router.cli.lifecycle import cluster
 from raylite.router.client.process import process
+
+KEY = "0a" * 32
 
 
 def test_backup_holds_the_catalogue_and_writes_that_were_not_uploaded_yet(tmp_path, monkeypatch):
@@ -42,3 +45,20 @@ def test_backup_to_a_bucket(scheme, tmp_path, monkeypatch):
         rows = json.loads(cli("backup", url, "--data", tmp_path, "--json").stdout)
         assert {row["name"]: row["problem"] for row in rows} == {"_registry": "", "shop": ""}
         assert marker.find_store_owner(bucket)
+
+
+@pytest.mark.parametrize(
+    ("written_with", "restored_with", "message"),
+    [("", KEY, "raylite cold copy"), (KEY, "", "without its key"), (KEY, "1b" * 32, "without its key")],
+    ids=["plain", "no key", "wrong key"],
+)
+def test_restore_refuses_a_backup_that_does_not_fit_the_key(
+    written_with, restored_with, message, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("RAYLITE_COLD_KEY", written_with)
+    with raylite.local(tmp_path / "data"):
+        raylite.connect("shop", create=True).verify()
+    monkeypatch.setenv("RAYLITE_COLD_KEY", restored_with)
+    monkeypatch.setattr(cluster, "start_system_from_cold_storage", lambda *_, **__: pytest.fail("started"))
+    assert message in refusal("restore", tmp_path / "data/cold", "--data", tmp_path / "restored")
+    assert not (tmp_path / "restored/cold").exists()

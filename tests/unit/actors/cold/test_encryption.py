@@ -136,7 +136,7 @@ def test_a_copy_converts_a_plain_store_and_never_mixes(raw, use_keys):
     plain, converted, backup = MemoryStore(), MemoryStore(), MemoryStore()
     marker.claim_store(plain, OwnerMarker("system", "registry"))
     plain.put(NAME, b"secret")
-    assert [copy_store(plain, converted, print) for _ in range(2)] == [6, 0]
+    assert [copy_store(plain, converted, print, converts=True) for _ in range(2)] == [6, 0]
     assert b"secret" not in converted.read(NAME)
     use_keys()
     copy_store(converted, backup, print)
