@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -12,7 +11,7 @@ from raylite.actors.cold import encryption, keys, marker, names, probe
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.restore import map_with_read_ahead, restore
-from raylite.actors.cold.store import ObjectInfo, Store
+from raylite.actors.cold.store import ObjectInfo, Store, copy_object
 from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.errors import Corrupt, NotAllowed
@@ -59,39 +58,29 @@ def copy_store(
     others = [one for one in source.list(names.DATABASES_FOLDER) if not names.is_manifest(one.name)]
     missing = [[one for one in group if one.name not in existing] for group in (others, manifests)]
     size_bytes, copied_bytes = sum(one.size_bytes for group in missing for one in group), 0
-    for folder in (names.OPERATOR_KEYS_FOLDER, names.DATA_KEYS_FOLDER, names.JURISDICTIONS_FOLDER):
-        _copy_folder(source, target, folder)
+    keys.copy_keys(source, target)
+    for one in source.list(names.JURISDICTIONS_FOLDER):
+        copy_object(source, target, one.name)
     if converts:
         target = encryption.EncryptedStore(target)
+
+    def copy(one: ObjectInfo) -> int:
+        copy_object(source, target, one.name)
+        return one.size_bytes
+
     for group in missing:
-        for copied in map_with_read_ahead(partial(_copy_object, source, target), group):
+        for copied in map_with_read_ahead(copy, group):
             copied_bytes += copied
             on_progress(copied_bytes, size_bytes)
     if converts:
         marker.claim_store(target, msgspec.structs.replace(owner, is_encrypted=True))
         return copied_bytes
-    for one in (
-        *source.list(marker.SUCCESSOR_OWNER_MARKERS_FOLDER),
-        ObjectInfo(marker.FIRST_OWNER_MARKER_NAME, 0, 0.0),
-    ):  # the first marker comes last, because a store without it has no owner
-        _copy_object(source, target, one)
+    for one in source.list(marker.SUCCESSOR_OWNER_MARKERS_FOLDER):
+        copy_object(source, target, one.name)
+    copy_object(
+        source, target, marker.FIRST_OWNER_MARKER_NAME
+    )  # last, because a store without it has no owner
     return copied_bytes
-
-
-def _copy_folder(source: Store, target: Store, folder: str) -> None:
-    """Copy a folder's missing objects. The second listing finds a key that a rotation has renamed meanwhile."""
-    existing = {one.name for one in target.list(folder)}
-    for _ in range(2):
-        missing = [one for one in source.list(folder) if one.name not in existing]
-        sum(map_with_read_ahead(partial(_copy_object, source, target), missing))
-        existing.update(one.name for one in missing)
-
-
-def _copy_object(source: Store, target: Store, one: ObjectInfo) -> int:
-    data = source.read(one.name)
-    if data is not None:  # otherwise retention deleted it after the listing, so it is not needed
-        target.put(one.name, data)
-    return one.size_bytes
 
 
 class BackupVerification(msgspec.Struct, frozen=True):

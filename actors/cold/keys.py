@@ -1,6 +1,7 @@
 """The keys of an encrypted store (docs/internals/formats.md).
 
     operator-keys/OPERATOR_KEY_ID                   empty: the store accepts this operator key
+    withdrawn-keys/OPERATOR_KEY_ID                  empty: a rotation replaced this key, and no copy brings it back
     keys/DATABASE/DATA_KEY_ID.OPERATOR_KEY_ID       a data key, wrapped by an operator key
 
 Two processes may each create a data key for one database. That is harmless, because every block names its key.
@@ -11,12 +12,15 @@ from __future__ import annotations
 import hmac
 import os
 import re
+from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raylite.actors.cold import names
-from raylite.actors.cold.store import Store
+from raylite.actors.cold.restore import map_with_read_ahead
+from raylite.actors.cold.store import Store, copy_object
 from raylite.actors.platform import machine
 from raylite.policies.errors import Corrupt, NotAllowed, Unreachable
 
@@ -90,7 +94,7 @@ def accept_newest_operator_key(store: Store) -> str:
 
 def accepted_operator_key(store: Store) -> tuple[str, AESGCM]:
     """Return the first of this node's keys that the store accepts, with its id. Raise `NotAllowed` if none is."""
-    accepted = [one.name.rpartition("/")[2] for one in store.list(names.OPERATOR_KEYS_FOLDER)]
+    accepted = _list_key_ids(store, names.OPERATOR_KEYS_FOLDER)
     for key_id, cipher in load_operator_keys().items():
         if key_id in accepted:
             return key_id, cipher
@@ -137,14 +141,17 @@ def rotate(store: Store) -> int:
     """
     accepted_operator_key(store)
     new_id = accept_newest_operator_key(store)
-    for one in store.list(names.OPERATOR_KEYS_FOLDER):
-        if not one.name.endswith(new_id):
-            store.delete(one.name)
-    copies_by_stem: dict[str, list[str]] = {}
-    for name in _list_wrapped_keys(store, names.DATA_KEYS_FOLDER):
-        copies_by_stem.setdefault(name.partition(".")[0], []).append(name)
+    store.delete(f"{names.WITHDRAWN_KEYS_FOLDER}/{new_id}")
+    for old_id in _list_key_ids(store, names.OPERATOR_KEYS_FOLDER):
+        if old_id != new_id:
+            store.put(f"{names.WITHDRAWN_KEYS_FOLDER}/{old_id}", b"")
+            store.delete(f"{names.OPERATOR_KEYS_FOLDER}/{old_id}")
+    return _rewrap(store, new_id)
+
+
+def _rewrap(store: Store, new_id: str) -> int:
     new_key, count, corrupt = load_operator_keys()[new_id], 0, ""
-    for stem, copies in copies_by_stem.items():
+    for stem, copies in _wrapped_keys_by_stem(store).items():
         if not (old := [name for name in copies if not name.endswith(new_id)]):
             continue
         if key := _unwrap(store, copies):
@@ -159,6 +166,57 @@ def rotate(store: Store) -> int:
             "cold storage", corrupt, "the data key fails authentication", "Restore it from a backup."
         )
     return count
+
+
+def copy_keys(source: Store, target: Store) -> None:
+    """Give `target` the keys that it lacks, but no operator key that it has withdrawn.
+
+    A data key that only withdrawn keys wrap is rewrapped. Raises `NotAllowed` if this node lacks a key for that.
+    """
+    withdrawn = _list_key_ids(target, names.WITHDRAWN_KEYS_FOLDER)
+    for _ in range(_ATTEMPTS_DURING_ROTATION):
+        for _ in range(
+            2
+        ):  # the second listing finds a key that a rotation of the source has renamed meanwhile
+            _copy_missing_keys(source, target, withdrawn)
+        # A rotation of the target first records the withdrawal, and then lists the keys. So either it sees the
+        # copies, or this listing sees the withdrawal.
+        before, withdrawn = withdrawn, _list_key_ids(target, names.WITHDRAWN_KEYS_FOLDER)
+        if withdrawn == before:
+            return
+        for key_id in withdrawn:
+            target.delete(f"{names.OPERATOR_KEYS_FOLDER}/{key_id}")
+        _rewrap(target, accepted_operator_key(target)[0])
+    raise Unreachable(f"cold storage {target.path_or_url}", "its key was rotated repeatedly during a copy")
+
+
+def _copy_missing_keys(source: Store, target: Store, withdrawn: Collection[str]) -> None:
+    accepted = _list_key_ids(target, names.OPERATOR_KEYS_FOLDER)
+    for key_id in _list_key_ids(source, names.OPERATOR_KEYS_FOLDER):
+        if key_id not in accepted and key_id not in withdrawn:
+            target.put(f"{names.OPERATOR_KEYS_FOLDER}/{key_id}", b"")
+    held, missing = _wrapped_keys_by_stem(target), list[str]()
+    for stem, copies in _wrapped_keys_by_stem(source).items():
+        permitted = [name for name in copies if name.rpartition(".")[2] not in withdrawn]
+        missing += [name for name in permitted if name not in held.get(stem, ())]
+        if not permitted and stem not in held:
+            key_id, operator_key = accepted_operator_key(target)
+            if key := _unwrap(source, copies):
+                _put_wrapped_key(target, f"{stem}.{key_id}", key, operator_key)
+    for _ in map_with_read_ahead(partial(copy_object, source, target), missing):
+        pass
+
+
+def _list_key_ids(store: Store, folder: str) -> list[str]:
+    return [one.name.rpartition("/")[2] for one in store.list(folder)]
+
+
+def _wrapped_keys_by_stem(store: Store) -> dict[str, list[str]]:
+    """Return the names of each data key's wrapped copies, by their common part."""
+    found: dict[str, list[str]] = {}
+    for name in _list_wrapped_keys(store, names.DATA_KEYS_FOLDER):
+        found.setdefault(name.partition(".")[0], []).append(name)
+    return found
 
 
 def _list_wrapped_keys(store: Store, folder: str) -> list[str]:

@@ -20,6 +20,7 @@ SNAPSHOT_CHUNK_DIGEST_BYTES: Final = 32
 DATABASES_FOLDER: Final = "databases"
 DATA_KEYS_FOLDER: Final = "keys"
 OPERATOR_KEYS_FOLDER: Final = "operator-keys"
+WITHDRAWN_KEYS_FOLDER: Final = "withdrawn-keys"
 JURISDICTIONS_FOLDER: Final = "jurisdictions"
 PROBES_FOLDER: Final = "clock"
 RETENTION_TIMESTAMPS_FOLDER: Final = "times"

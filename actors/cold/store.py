@@ -68,6 +68,12 @@ class Store(Protocol):
         ...
 
 
+def copy_object(source: Store, target: Store, name: str) -> None:
+    """Copy a listed object. One that has been deleted since the listing is no longer needed, and is skipped."""
+    if (data := source.read(name)) is not None:
+        target.put(name, data)
+
+
 def fetch_range(store: Store, name: str, first: int, size: int) -> bytes:
     """Read exactly `size` bytes of an object. Raise `Corrupt` if the object is missing or too short."""
     data = store.read(name, first, size)

@@ -1,6 +1,7 @@
 """Encrypted stores: their blocks, their keys, and copies between stores."""
 
-from itertools import count
+from functools import partial
+from itertools import count, permutations
 from random import Random
 
 import pytest
@@ -98,7 +99,7 @@ def test_a_rotation_changes_only_keys_and_can_be_interrupted_anywhere(raw, use_k
     for database in "ab":
         opened(raw).put(f"databases/{database}/log/x", database.encode())
     assert raw.read(NAME)[:8] != raw.read("databases/b/log/x")[:8], "each database has its own key"
-    for writes in range(1, 7):
+    for writes in range(1, 9):
         use_keys(NEW, OLD)
         store = raw.copy()
         store.crash_at = writes
@@ -145,6 +146,68 @@ def test_a_copy_converts_a_plain_store_and_never_mixes(raw, use_keys):
             copy_store(source, target, print)
     use_keys(OLD)
     assert opened(backup).read(NAME) == b"secret"
+
+
+def operator_key_ids(store):
+    """Return the ids of the operator keys that the store accepts, or that wrap any of its data keys."""
+    return {one.name[-16:] for folder in ("operator-keys", "keys") for one in store.list(folder)}
+
+
+@pytest.fixture
+def backup(raw, use_keys):
+    """A backup of `raw`, which has gained a database since. The node has a new key before the old one."""
+    opened(raw).put(NAME, b"a")
+    copy_store(raw, made := MemoryStore(), print)
+    opened(raw).put("databases/b/log/x", b"b")
+    use_keys(NEW, OLD)
+    return made
+
+
+def check_needs_only(store, key, use_keys):
+    use_keys(key)
+    assert operator_key_ids(store) == {*keys.load_operator_keys()}
+    assert [opened(store).read(f"databases/{one}/log/x") for one in "ab"] == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("steps", [*permutations(["rotate backup", "rotate source", "copy"])], ids=" ".join)
+def test_a_rotated_backup_never_gets_the_old_key_back(raw, backup, use_keys, steps):
+    for step in steps:
+        if step == "copy":
+            copy_store(raw, backup, print)
+        else:
+            keys.rotate(backup if step == "rotate backup" else raw)
+    check_needs_only(backup, NEW, use_keys)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_backup_can_be_rotated_during_a_copy(raw, backup, use_keys, order):
+    for at in count():
+        use_keys(NEW, OLD)
+        store = backup.copy()
+        jobs = (partial(copy_store, raw, store, print), partial(keys.rotate, store))
+        was_within = run_within(store, *jobs[::order], at)
+        check_needs_only(store, NEW, use_keys)
+        if not was_within:
+            break
+
+
+@pytest.mark.parametrize("held", [(), (OLD,), (NEW,)])
+def test_a_copy_that_cannot_rewrap_a_key_changes_nothing(raw, backup, use_keys, held):
+    keys.rotate(backup)
+    before = dict(backup.objects)
+    use_keys(*held)
+    with pytest.raises(NotAllowed, match="without its key"):
+        copy_store(raw, backup, print)
+    assert backup.objects == before
+
+
+def test_a_rotation_can_return_to_a_withdrawn_key(raw, backup, use_keys):
+    keys.rotate(backup)
+    use_keys(OLD, NEW)
+    keys.rotate(backup)
+    use_keys()
+    copy_store(raw, backup, print)
+    check_needs_only(backup, OLD, use_keys)
 
 
 def test_a_data_key_stays_until_its_last_object_is_deleted(raw):
