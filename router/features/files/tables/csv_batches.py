@@ -13,11 +13,13 @@ from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables import csv_header, csv_layout
+from raylite.router.features.files.tables.arrow_batches import arrow_compute
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_cells import CsvCellReader, LineReader
 from raylite.router.features.files.tables.csv_layout import CsvLayout
 from raylite.router.features.files.tables.csv_separators import choose_number_formats
 from raylite.router.features.files.tables.csv_types import ColumnProfile
+from raylite.router.features.files.tables.formats import Format
 from raylite.router.features.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
 from raylite.router.features.files.tables.target import (
     TargetTable,
@@ -41,14 +43,14 @@ class CsvBatchReader:
         self._file, self._target_table, self._load_options, self._user_notes = file, target, options, notes
 
     def read_batches(
-        self, usual_delimiter: str, scratch: Path, report: Callable[[Step], None]
+        self, named: Format | None, scratch: Path, report: Callable[[Step], None]
     ) -> Iterator[ColumnBatch]:
         """Yield the file's rows as batches of typed columns.
 
-        `usual_delimiter` is the default delimiter of the file's format. The cells are kept in a temporary
+        `named` is the format that the file's name or the caller gave, if any. The cells are kept in a temporary
         file at `scratch` until the type of every column is known.
         """
-        layout = self._detect_layout(usual_delimiter)
+        layout = self._detect_layout(named)
         with self._file.open() as text:
             reader = CsvCellReader(LineReader(text, self._file.display_name), layout)
             if self._load_options.header:
@@ -71,20 +73,29 @@ class CsvBatchReader:
                 f"Quotes were removed from fields of {format_name_list(quoted)}{joined}. "
                 "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
             )
+        # A file that also has empty fields without quotes tells NULL from empty text.
+        has_quoted_nulls = reader.is_every_field_quoted and not reader.has_unquoted_empty_field
+        nullified = sorted(reader.empty_text_column_indexes) if has_quoted_nulls else []
+        if texts := [names[at] for at in nullified if not columns[at].is_numeric]:
+            self._user_notes.append(
+                f'The file quotes even its header and has no other empty fields, so "" was read as NULL in '
+                f"{format_name_list(texts)}."
+            )
         if reader.empty_row_count:
             self._user_notes.append(f"Empty rows were skipped: {reader.empty_row_count:,}.")
         self._user_notes += csv_header.warnings_about_totals_row(last_row)
         yield {column.name: column.convert_cells(pa.nulls(0, pa.string())) for column in columns}
         with pa.OSFile(str(scratch), "rb") as source:
             for block in pa.ipc.open_stream(source):
-                yield {
-                    one.name: one.convert_cells(cells)
-                    for one, cells in zip(columns, block.columns, strict=True)
-                }
+                cells = block.columns
+                for at in nullified:
+                    cells[at] = _nullify_empty_text(cells[at])
+                yield {one.name: one.convert_cells(part) for one, part in zip(columns, cells, strict=True)}
                 report(Step("converting", source.tell(), source.size()))
         scratch.unlink()
 
-    def _detect_layout(self, usual_delimiter: str) -> CsvLayout:
+    def _detect_layout(self, named: Format | None) -> CsvLayout:
+        usual_delimiter = "\t" if named is Format.TSV else ","
         skipped = self._load_options.skip_lines or 0
         with self._file.open() as text:
             lines = LineReader(text, self._file.display_name)
@@ -101,6 +112,10 @@ class CsvBatchReader:
                 + (f" after line {skipped}" if skipped else "")
             )
         check_column_count(layout.column_count)
+        if named and not self._load_options.delimiter and (layout.delimiter == "\t") != (named is Format.TSV):
+            self._user_notes.append(
+                f"{self._file.display_name} is not {named.upper()}: its fields were split at {layout.delimiter!r}."
+            )
         if layout.runner_up_delimiter:
             self._user_notes.append(
                 f"Fields were split at {layout.delimiter!r}, although "
@@ -110,7 +125,8 @@ class CsvBatchReader:
         if title := "".join(sample[: layout.preamble_line_count - skipped]).strip():
             self._user_notes.append(
                 f"The table starts in line {layout.preamble_line_count + 1}. The text "
-                f"above it was skipped: {quote_for_message(title)}."
+                f"above it was skipped: {quote_for_message(title)}. "
+                "If that text belongs to the table, pass `skip_lines=0` or `--skip-lines 0`."
             )
         return layout
 
@@ -126,6 +142,10 @@ class CsvBatchReader:
             if self._target_table.should_load_column(name)
             else TargetColumnType.TEXT
         )
+
+
+def _nullify_empty_text(cells: Any) -> Any:
+    return arrow_compute.if_else(arrow_compute.equal(cells, ""), None, cells)
 
 
 def _profile_columns_and_spool_cells(
@@ -144,7 +164,7 @@ def _profile_columns_and_spool_cells(
 
         def profile_and_spool(block: list[Any]) -> None:
             for column, cells in zip(columns, block, strict=True):
-                column.observe_cells(cells)
+                column.observe_cells(_nullify_empty_text(cells) if reader.is_every_field_quoted else cells)
             with translate_temp_file_os_errors(
                 path
             ):  # an OSError of the reader is about the user's file instead

@@ -16,6 +16,7 @@ from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.tables.csv_layout import CsvError, CsvLayout
 from raylite.router.features.files.tables.options import quote_for_message
 from raylite.router.features.files.tables.text_files import check_empty_row_limit
+from raylite.router.features.files.tables.writers import NEEDS_QUOTES_PATTERN
 
 _LAYOUT_DETECTION_CHARACTERS: Final = 64 << 10
 _READ_BLOCK_CHARACTERS: Final = limits.TABLE_LOAD_CHUNK_BYTES // 2
@@ -24,7 +25,11 @@ _COLUMNS_PER_READ_SIZE_INCREASE: Final = 200
 
 Wide files need larger blocks, because each column of a block has a fixed cost.
 """
-_LINE_PATTERN: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
+_MAX_FIELDS_PER_ROW: Final = 1 << 20
+"""The number of fields from which a row is refused unparsed, because each field takes memory even if it is empty."""
+_MAX_ARROW_BLOCK_CHARACTERS: Final = 16 << 20
+"""The size from which a block must end in a very long line, whose fields have to be counted before it is parsed."""
+_LINE_PATTERN: Final = re.compile(r"[^\r\n]++(?:\r\n?|\n)?|\r\n?|\n")
 _QUOTING_ERROR_ADVICE: Final = (
     'Enclose a field that contains a quote in quotes, and double the quote: "5"" disk". '
     "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
@@ -90,13 +95,17 @@ class CsvCellReader:
         empty_row_count: The number of rows so far that were skipped because all their cells are empty.
         quoted_column_indexes: The columns from whose fields quotes were removed. They are recorded for a
             warning, and only if it is uncertain whether the file uses quoting.
+        is_every_field_quoted: Whether the header suggests that the file quotes every field, even a missing one.
+        has_unquoted_empty_field: Whether a row so far had an empty field without quotes.
+        empty_text_column_indexes: The columns that had `""` so far.
         first_multiline_row_line_number: Where the first row that spans several lines starts, or 0.
     """
 
     def __init__(self, lines: LineReader, layout: CsvLayout) -> None:
         self._line_reader, self._csv_layout = lines, layout
         self._lines_consumed = layout.preamble_line_count
-        self._is_every_field_quoted = False
+        self.is_every_field_quoted = self.has_unquoted_empty_field = False
+        self.empty_text_column_indexes: set[int] = set()
         self._parses_quotes, self._tracks_quoted_columns = (
             layout.uses_quotes is not False,
             layout.uses_quotes is None,
@@ -112,9 +121,12 @@ class CsvCellReader:
         """Read the names of the columns."""
         for cells, text, _ in self._parse_lines([self._line_reader.next_line()]):
             quoted = self._find_quoted_cells(cells, text)
-            self._is_every_field_quoted = all(quoted[: self._csv_layout.column_count])
+            names = cells[: self._csv_layout.column_count]
+            self.is_every_field_quoted = all(quoted[: len(names)]) and not all(
+                map(NEEDS_QUOTES_PATTERN.search, names)
+            )
             self._tracks_quoted_columns = self._tracks_quoted_columns and not any(quoted)
-            return cells[: self._csv_layout.column_count]
+            return names
         return []
 
     def read_row_blocks(self) -> Iterator[list[Any]]:
@@ -132,6 +144,7 @@ class CsvCellReader:
                 columns = [pa.array(column, pa.string()) for column in zip(*rows, strict=True)]
             if columns:
                 self._parsed_row_count += len(columns[0])
+                self.has_unquoted_empty_field |= any(one.null_count for one in columns)
                 yield columns
             check_empty_row_limit(self._line_reader.file_name, self.empty_row_count, self._parsed_row_count)
 
@@ -154,6 +167,7 @@ class CsvCellReader:
         """
         if (
             (self._parses_quotes and '"' in block)
+            or len(block) > _MAX_ARROW_BLOCK_CHARACTERS
             or block[0] == "\ufeff"
             or self._csv_layout.has_space_after_delimiter
         ):
@@ -180,8 +194,31 @@ class CsvCellReader:
     def _parse_lines(self, lines: list[str]) -> Iterator[tuple[list[str], str, int]]:
         """Yield the cells, the text and the line number of each row that starts in these lines."""
 
+        start = field_count = 0
+        counted_row = -1
+
+        def checked(line: str) -> str:
+            """Return the last of `lines`, unless it gives its row too many fields."""
+            nonlocal field_count, counted_row
+            if counted_row != start:
+                field_count, counted_row = 0, start
+            in_quotes = start < len(lines) - 1
+            if ('"' in line) if in_quotes else (len(line) >= _MAX_FIELDS_PER_ROW or '"' in line):
+                field_count += len(
+                    self._csv_layout.delimiter_offsets(line, _MAX_FIELDS_PER_ROW, starts_in_quotes=in_quotes)
+                )
+            if field_count >= _MAX_FIELDS_PER_ROW:
+                raise ParameterError(
+                    f"line {self._lines_consumed + 1} of {self._line_reader.file_name} has more than "
+                    f"{_MAX_FIELDS_PER_ROW:,} fields separated by {self._csv_layout.delimiter!r}",
+                    "Correct or remove that line.",
+                )
+            return line
+
         def continued() -> Iterator[str]:
-            yield from lines
+            # Only the last line of a block, and the lines after it, can be long.
+            yield from lines[:-1]
+            yield checked(lines[-1])
             size = 0
             for number in count():  # a quoted field continues beyond the block
                 more = (
@@ -194,10 +231,9 @@ class CsvCellReader:
                 if (size := size + len(more)) > limits.ROW_BYTES:
                     raise self._row_too_long_error(size, limits.ROW_BYTES)
                 lines.append(more)
-                yield more
+                yield checked(more)
 
         reader: Any = self._csv_layout.create_reader(continued())
-        start = 0
         while start < len(lines):
             line = self._lines_consumed + 1
             try:
@@ -241,12 +277,7 @@ class CsvCellReader:
         """
         width = self._csv_layout.column_count
         has_quotes = self._parses_quotes and '"' in text
-        has_empty_text = has_quotes and '""' in text and "" in cells and not self._is_every_field_quoted
-        if (
-            not has_empty_text
-            and not any(map(str.strip, cells))
-            and (not has_quotes or self._is_every_field_quoted)
-        ):
+        if not any(map(str.strip, cells)) and (not has_quotes or self.is_every_field_quoted):
             self.empty_row_count += 1
             return None
         if len(cells) != width and (len(cells) < width or any(map(str.strip, cells[width:]))):
@@ -262,8 +293,9 @@ class CsvCellReader:
         if has_quotes and self._tracks_quoted_columns:
             quoted = self._find_quoted_cells(cells, text)
             self.quoted_column_indexes.update(at for at in range(width) if quoted[at] and cells[at])
-        if has_empty_text:
+        if has_quotes and '""' in text and "" in cells:
             quoted = self._find_quoted_cells(cells, text)
+            self.empty_text_column_indexes.update(at for at in range(width) if quoted[at] and not cells[at])
             return [cell if cell or quoted[at] else None for at, cell in enumerate(cells[:width])]
         return [cell or None for cell in cells[:width]] if "" in cells else cells[:width]
 

@@ -78,6 +78,21 @@ class CsvLayout(NamedTuple):
         )
         return rows
 
+    def delimiter_offsets(self, line: str, limit: int, *, starts_in_quotes: bool = False) -> list[int]:
+        """Return the offsets of the first `limit` delimiters of a line that are outside quotes.
+
+        Unlike the CSV reader, this needs no memory for the remaining fields.
+        """
+        delimiter, in_quotes = re.escape(self.delimiter), r'(?:[^"]++|"")*+"?+'
+        spaces, unquoted = " *+" * self.has_space_after_delimiter, f"[^{delimiter}]*+{delimiter}"
+        field = re.compile(spaces + f'(?:"{in_quotes})?+' * (self.uses_quotes is not False) + unquoted)
+        found = (re.compile(in_quotes + unquoted) if starts_in_quotes else field).match(line)
+        offsets: list[int] = []
+        while found and len(offsets) < limit:
+            offsets.append(found.end() - 1)
+            found = field.match(line, found.end())
+        return offsets
+
 
 class _SampleRow(NamedTuple):
     line_index: int
@@ -133,6 +148,9 @@ def detect_layout(
     # Commas are common within the fields of a TSV file, and tabs are rare within any field.
     if delimiters[0] == "\t" and candidates[0].layout.column_count > 1:
         best = candidates[0].layout
+    elif delimiters[0] == "\t" and _may_be_single_column(max(candidates, key=lambda one: one.score), lines):
+        rival = tied[0].delimiter if tied[0].column_count > 1 else ""
+        best = candidates[0].layout._replace(runner_up_delimiter=rival)
     else:
         best = (
             tied[0]
@@ -140,6 +158,20 @@ def detect_layout(
             else _break_delimiter_tie(tied, options, target)
         )
     return best._replace(preamble_line_count=skipped + best.preamble_line_count)
+
+
+def _may_be_single_column(rival: _DelimiterCandidate, lines: Sequence[str]) -> bool:
+    """Return whether a TSV file without tabs has one column, although the delimiter of `rival` splits its lines.
+
+    That is so if the delimiter is punctuation, is missing from the first line, or fits few rows.
+    """
+    above = "".join(lines[: rival.layout.preamble_line_count]).lstrip().splitlines()
+    has_name_above = bool(above) and all(one.strip() and not one.startswith("#") for one in above)
+    return not rival.header_matches_target_table and (
+        rival.layout.has_space_after_delimiter
+        or has_name_above
+        or rival.fraction_of_rows_fitting_header <= 0.5
+    )
 
 
 def _break_delimiter_tie(
@@ -256,11 +288,19 @@ def _has_space_after_delimiters(row: _SampleRow) -> bool:
 def _parse_sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
     """Return the first rows that are not empty, each with the number of lines above it."""
     rows: list[_SampleRow] = []
-    reader: Any = layout.create_reader(lines, strict=False)
     line = 0
+
+    def shortened_lines() -> Iterator[str]:
+        for at, text in enumerate(lines):
+            if len(text) > _MAX_SAMPLED_CELLS_PER_ROW:
+                ends = layout.delimiter_offsets(text, _MAX_SAMPLED_CELLS_PER_ROW, starts_in_quotes=at > line)
+                yield text[: ends[-1]] if len(ends) == _MAX_SAMPLED_CELLS_PER_ROW else text
+            else:
+                yield text
+
+    reader: Any = layout.create_reader(shortened_lines(), strict=False)
     with contextlib.suppress(CsvError):  # the error is reported, with its line, when the file is read
         for cells in reader:
-            del cells[_MAX_SAMPLED_CELLS_PER_ROW:]
             if any(map(str.strip, cells)):
                 rows.append(_SampleRow(line, cells))
             if len(rows) == _MAX_SAMPLE_ROWS:

@@ -41,6 +41,11 @@ def choose_load_format(path: Path, requested: str | None) -> Format | None:
     return Format(requested)
 
 
+def is_named_as_workbook(path: Path) -> bool:
+    """Return whether a file's name says that it is a spreadsheet. Many programs give such names to text files."""
+    return _file_suffix_ignoring_gz(path) in (".xlsx", ".xlsm", ".xls", ".ods")
+
+
 def table_name_for_file(path: Path) -> str | None:
     """Return the file's name without its extensions, or None if they are not those of a table file."""
     if _file_suffix_ignoring_gz(path) not in (*_FORMAT_BY_SUFFIX, ".xlsx"):

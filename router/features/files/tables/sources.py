@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,37 +15,31 @@ from raylite.policies.errors.extras import require_extra
 from raylite.router.features.files.tables.arrow_batches import ArrowToSqliteConverter
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_batches import CsvBatchReader
-from raylite.router.features.files.tables.formats import Format, choose_load_format
+from raylite.router.features.files.tables.formats import Format, choose_load_format, is_named_as_workbook
 from raylite.router.features.files.tables.json_batches import read_json_batches
 from raylite.router.features.files.tables.options import TableLoadOptions
 from raylite.router.features.files.tables.target import TargetTable
 from raylite.router.features.files.tables.text_files import TextFile
 from raylite.router.features.files.transfer.common import Step
+from raylite.router.features.files.transfer.signatures import (
+    SIGNATURE_BYTES,
+    Content,
+    decode_head,
+    identify_format,
+)
 
-_PARQUET_MAGIC: Final = b"PAR1"
-_ZIP_MAGIC: Final = b"PK\x03\x04"
-_SAVE_AS_XLSX_ADVICE: Final = "Save it as .xlsx without a password, or as CSV."
-_UNPACK_ARCHIVE_ADVICE: Final = "Unpack it first. raylite reads plain and gzip files."
 _USE_DATABASE_IMPORT_ADVICE: Final = (
     "Import it with `import_file`, or with `raylite import` without `--table`."
 )
-_UNSUPPORTED_FILE_SIGNATURES: Final = (
-    ((b"\xd0\xcf\x11\xe0",), "an .xls file or an encrypted Excel workbook", _SAVE_AS_XLSX_ADVICE),
-    ((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY", b"7z\xbc\xaf"), "compressed", _UNPACK_ARCHIVE_ADVICE),
-    ((b"SQLite format 3\0",), "a SQLite database", _USE_DATABASE_IMPORT_ADVICE),
-    (
-        (b"PRAGMA ", b"BEGIN TRANSACTION;", b"CREATE TABLE ", b"INSERT INTO ", b"/* raylite"),
-        "SQL",
-        _USE_DATABASE_IMPORT_ADVICE,
-    ),
-    ((b"ARROW1",), "an Arrow file", "Pass `pyarrow.feather.read_table(path)` to `load`."),
-    (
-        (b"<?xml", b"<!DOCTYPE", b"<!doctype", b"<html"),
-        "XML or HTML",
-        "Check the download, or convert the file.",
-    ),
-    ((b"```",), "a Markdown code block", "Remove the lines with backticks."),
+_DELIMITED_LINE_PATTERN: Final = re.compile(
+    r"\s*+(?!/[/*])(?=[^\r\n]*[,;\t|])[^\0-\x08\r\n{\[]++(?:[\r\n]|\Z)"
 )
+"""Matches a first line that has a delimiter, and is neither binary data nor damaged JSON."""
+_FORMATS_BY_CONTENT: Final[dict[Content | None, tuple[Format, ...]]] = {
+    Content.PARQUET: (Format.PARQUET,),
+    Content.ZIP: (Format.XLSX,),
+    Content.JSON: (Format.JSON, Format.JSONL),
+}
 _APPLICABLE_FORMATS_BY_OPTION: Final = {
     "delimiter": (Format.CSV, Format.TSV),
     "quotes": (Format.CSV, Format.TSV),
@@ -78,24 +73,14 @@ class TableSourceReader:
         except OSError as error:
             raise ParameterError(f"cannot read {name}: {error.strerror}") from error
         file = TextFile(path, name, lambda done: self._on_progress(Step("reading", done, size)))
-        head = file.read_first_bytes()
-        for starts, what, advice in _UNSUPPORTED_FILE_SIGNATURES:
-            if head.startswith(starts):
-                raise ParameterError(f"cannot load {name} into a table, because it is {what}", advice)
-        found = choose_load_format(Path(name), self._load_options.kind) or _guess_format(head)
-        if head.startswith(_ZIP_MAGIC) and found is not Format.XLSX:
-            raise ParameterError(
-                f"{name} is a ZIP archive or a spreadsheet, not {found}",
-                "Unpack an archive first. For an Excel workbook, pass `kind='xlsx'` or `--format xlsx`.",
-            )
+        named = choose_load_format(Path(name), self._load_options.kind)
+        found = self._check_content(file, named)
         self._reject_inapplicable_options(
             found, f"a {found} file" if found is not Format.XLSX else "an xlsx file"
         )
         if found in (Format.PARQUET, Format.XLSX):
             read = self._read_parquet if found is Format.PARQUET else self._read_xlsx
             return read(path, name, lambda part: self._on_progress(Step("reading", int(part * size), size)))
-        if head.startswith(_PARQUET_MAGIC) and b"\0" in head:
-            raise ParameterError(f"{name} is a Parquet file, not {found}", "Pass `kind=` or `--format`.")
         file.choose_encoding(self._load_options.encoding, self.user_notes)
         if found in (Format.JSON, Format.JSONL):
             is_document = found is Format.JSON
@@ -103,7 +88,7 @@ class TableSourceReader:
                 file, self._target_table, self._load_options, self.user_notes, is_document=is_document
             )
         source = CsvBatchReader(file, self._target_table, self._load_options, self.user_notes)
-        return source.read_batches("\t" if found is Format.TSV else ",", scratch, self._on_progress)
+        return source.read_batches(named, scratch, self._on_progress)
 
     def read_in_memory_data(self, source: Any) -> Iterator[ColumnBatch]:
         """Return the rows of a pandas data frame or of Arrow data as batches."""
@@ -124,6 +109,40 @@ class TableSourceReader:
             if is_dataset
             else "Pass a list of dictionaries as `pyarrow.Table.from_pylist(rows)`.",
         )
+
+    def _check_content(self, file: TextFile, named: Format | None) -> Format:
+        """Return the format to read a file in. Raise `ParameterError` if its content has another than `named`."""
+        name, head = file.display_name, file.read_first_bytes(SIGNATURE_BYTES)
+        signature = identify_format(head)
+        if signature and not signature.is_certain and self._load_options.kind in (Format.CSV, Format.TSV):
+            signature = None
+        if signature is None:
+            if named not in (None, Format.CSV, Format.TSV) and _DELIMITED_LINE_PATTERN.match(
+                decode_head(head)
+            ):
+                raise ParameterError(f"{name} looks like CSV or TSV, not {named}", _kind_advice(Format.CSV))
+            found = named or Format.CSV
+        else:
+            formats = _FORMATS_BY_CONTENT.get(signature.content)
+            if formats is None:
+                advice = signature.advice or _USE_DATABASE_IMPORT_ADVICE
+                raise ParameterError(
+                    f"cannot load {name} into a table, because it {signature.verdict}",
+                    advice
+                    if signature.is_certain
+                    else f"{advice} If it is CSV, pass `kind='csv'` or `--format csv`.",
+                )
+            found = named or formats[0]
+            if found not in formats:
+                unpack = "Unpack an archive first. " if signature.content is Content.ZIP else ""
+                raise ParameterError(
+                    f"{name} {signature.verdict}, not {named}", unpack + _kind_advice(formats[0])
+                )
+            if found in (Format.PARQUET, Format.XLSX) and file.is_compressed():
+                raise ParameterError(f"{name} {signature.verdict} inside a gzip file", "Unpack it first.")
+        if named is None and found is not Format.XLSX and is_named_as_workbook(Path(name)):
+            self.user_notes.append(f"{name} is not a workbook, despite its name. It was read as {found}.")
+        return found
 
     def _read_parquet(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         # Only this format needs the memory and time of the import.
@@ -163,11 +182,5 @@ def _read_arrow_stream(source: Any, arrow: ArrowToSqliteConverter) -> Iterator[C
         raise ParameterError(f"cannot read the Arrow stream: {str(error)[:200]!r}") from error
 
 
-def _guess_format(head: bytes) -> Format:
-    """Guess a file's format from its first bytes, for a file whose name does not imply one."""
-    if head.startswith(_PARQUET_MAGIC):
-        return Format.PARQUET
-    if head.startswith(_ZIP_MAGIC):
-        return Format.XLSX
-    start = b"".join(head.translate(None, b"\0\xef\xbb\xbf\xff\xfe").split())
-    return Format.JSON if start.startswith((b'{"', b"[{", b"[]")) else Format.CSV
+def _kind_advice(found: Format) -> str:
+    return f"To read it as {found}, pass `kind='{found}'` or `--format {found}`."

@@ -15,7 +15,7 @@ from raylite.router.features.files.tables.options import quote_for_message
 from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompress_if_gzip
 
 _READ_BLOCK_BYTES: Final = 1 << 20
-_FORMAT_DETECTION_BYTES: Final = 4096
+_ENCODING_DETECTION_BYTES: Final = 4096
 _BASE_EMPTY_ROW_LIMIT: Final = 1 << 21
 """The number of empty rows that are allowed in any file: twice the maximum number of rows of an Excel sheet."""
 _BYTE_ORDER_MARKS: Final = (
@@ -52,10 +52,15 @@ class TextFile:
         self._encoding = "utf-8"
         self._raw_file: BinaryIO | None = None
 
-    def read_first_bytes(self) -> bytes:
+    def read_first_bytes(self, count: int) -> bytes:
         """Return the first bytes, decompressed."""
         with self._open_decompressed_stream() as file:
-            return file.read(_FORMAT_DETECTION_BYTES)
+            return file.read(count)
+
+    def is_compressed(self) -> bool:
+        """Return whether the file is compressed with gzip."""
+        with self._open_decompressed_stream() as file:
+            return file is not self._raw_file
 
     def choose_encoding(self, given: str | None, notes: list[str]) -> None:
         """Choose the text encoding that `open` uses.
@@ -63,7 +68,7 @@ class TextFile:
         A byte order mark takes precedence over `given`, the encoding that the user named. With neither,
         detect UTF-8, UTF-16 or Windows-1252 from the content, and raise `ParameterError` if none fits.
         """
-        head = self.read_first_bytes()
+        head = self.read_first_bytes(_ENCODING_DETECTION_BYTES)
         if marked := next((name for mark, name in _BYTE_ORDER_MARKS if head.startswith(mark)), None):
             self._encoding = marked
         elif given is not None:

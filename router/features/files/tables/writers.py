@@ -17,7 +17,7 @@ from raylite.router.features.files.tables.options import quote_for_message
 
 Rows = Sequence[Sequence[Value]]
 
-_NEEDS_QUOTES_PATTERN: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
+NEEDS_QUOTES_PATTERN: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
 """Matches a CSV field that needs quotes, such as one with any delimiter that a reader might detect."""
 _SPREADSHEET_FORMULA_PATTERN: Final = re.compile(r"\s*[=+\-@＝＋－＠]|[\t\r\n]")
 _ROW_GROUP_BYTES: Final = 16 << 20
@@ -56,7 +56,7 @@ class CsvWriter:
         if isinstance(value, str):
             if self._escape_formulas and _SPREADSHEET_FORMULA_PATTERN.match(value):
                 value = f"'{value}"
-            return '"' + value.replace('"', '""') + '"' if _NEEDS_QUOTES_PATTERN.search(value) else value
+            return '"' + value.replace('"', '""') + '"' if NEEDS_QUOTES_PATTERN.search(value) else value
         if isinstance(value, bytes):
             return HEX_BLOB_PREFIX + value.hex()
         return "" if value is None else repr(value)

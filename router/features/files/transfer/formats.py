@@ -11,6 +11,7 @@ import msgspec
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.sql.tokens import first_word, is_empty_sql
+from raylite.router.features.files.transfer.signatures import Content, decode_head, identify_format
 
 _SQLITE_SUFFIXES: Final = {".db", ".db3", ".s3db", ".sl3", ".sqlite", ".sqlite3"}
 _GZIP_SUFFIXES: Final = {".gz", ".gzip"}
@@ -22,16 +23,7 @@ _UNSUPPORTED_COMPRESSION_SUFFIXES: Final = {
     ".7z", ".br", ".bz2", ".lz4", ".lzma", ".rar", ".tar", ".tgz", ".xz", ".zip", ".zst", ".zstd",
 }  # fmt: skip
 
-_SQLITE_MAGIC: Final = b"SQLite format 3\0"
-_ARCHIVE_TYPE_BY_MAGIC_BYTES: Final = {
-    b"PK\3\4": "a ZIP archive or a spreadsheet",
-    b"BZh": "a bzip2 file",
-    b"\xfd7zXZ\0": "an xz file",
-    b"\x28\xb5\x2f\xfd": "a Zstandard file",
-    b"7z\xbc\xaf\x27\x1c": "a 7-Zip archive",
-}
 _CONTENT_PATTERN_BY_FILE_FORMAT: Final = {
-    "Parquet": re.compile(r"PAR1"),
     "JSON": re.compile(r"\s*[\[{]"),
     "CSV": re.compile(r"[^\r\n]*,"),
     "TSV": re.compile(r"[^\r\n]*\t"),
@@ -43,7 +35,14 @@ _SQL_STATEMENT_START_KEYWORDS: Final = {
     "ALTER", "ANALYZE", "ATTACH", "BEGIN", "COMMIT", "CREATE", "DELETE", "DETACH", "DROP", "END", "EXPLAIN", "INSERT",
     "PRAGMA", "REINDEX", "RELEASE", "REPLACE", "ROLLBACK", "SAVEPOINT", "SELECT", "UPDATE", "VACUUM", "VALUES", "WITH",
 }  # fmt: skip
-_FORMAT_DETECTION_BYTES: Final = 64 << 10
+_LOAD_INTO_TABLE_ADVICE: Final = (
+    "Load it into a table with `raylite import NAME FILE --table TABLE`, "
+    "or with `db.load(table, path)` in Python."
+)
+_ZIP_ADVICE: Final = (
+    "Unpack an archive first; raylite decompresses only gzip. "
+    "Load an .xlsx file into a table with `--table TABLE`, or with `db.load(table, path)` in Python."
+)
 
 
 class DumpSelection(msgspec.Struct, frozen=True):
@@ -95,26 +94,19 @@ def choose_database_export_format(path: Path, requested: str | None) -> Transfer
     return TransferFormat.SQLITE if suffix in _SQLITE_SUFFIXES else TransferFormat.SQL
 
 
-def detect_import_format(name: str, head: bytes, encoding: str) -> TransferFormat:
+def detect_import_format(name: str, head: bytes) -> TransferFormat:
     """Detect from a file's first bytes, `head`, whether it is a SQLite database or SQL text.
 
-    Raise `ParameterError` if it looks like an archive, or like a table format such as CSV.
+    Raise `ParameterError` if it has another format, such as an archive or CSV.
     """
-    if head.startswith(_SQLITE_MAGIC):
+    signature = identify_format(head)
+    if signature and signature.content is Content.SQLITE:
         return TransferFormat.SQLITE
-    for magic, description in _ARCHIVE_TYPE_BY_MAGIC_BYTES.items():
-        if head.startswith(magic):
-            raise ParameterError(
-                f"{name} is {description}, not SQL",
-                "Unpack an archive first; raylite decompresses only gzip. "
-                "Load an .xlsx file into a table with `--table TABLE`, or with `db.load(table, path)` in Python.",
-            )
-    if found := _guess_tabular_file_format(name, head[:_FORMAT_DETECTION_BYTES].decode(encoding, "replace")):
-        raise ParameterError(
-            f"{name} looks like {found}, not SQL",
-            "Load it into a table with `raylite import NAME FILE --table TABLE`, "
-            "or with `db.load(table, path)` in Python.",
-        )
+    if signature and signature.content is not Content.SQL:
+        advice = _ZIP_ADVICE if signature.content is Content.ZIP else _LOAD_INTO_TABLE_ADVICE
+        raise ParameterError(f"{name} {signature.verdict}, not SQL", signature.advice or advice)
+    if found := _guess_tabular_file_format(name, decode_head(head)):
+        raise ParameterError(f"{name} looks like {found}, not SQL", _LOAD_INTO_TABLE_ADVICE)
     return TransferFormat.SQL
 
 

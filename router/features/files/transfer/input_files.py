@@ -121,7 +121,7 @@ class _DecompressedInput:
             self._first_block = self._file.read(_READ_BLOCK_BYTES)
         # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
         self._text_encoding = json.detect_encoding(self._first_block)
-        self.file_format = detect_import_format(name, self._first_block, self._text_encoding)
+        self.file_format = detect_import_format(name, self._first_block)
         self.can_upload_unchanged = self._file is file and self._text_encoding.startswith("utf-8")
 
     def read_blocks(self) -> Iterator[bytes]:

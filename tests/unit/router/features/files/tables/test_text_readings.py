@@ -3,19 +3,22 @@
 import gzip
 import json
 import re
+import tracemalloc
 
 import pytest
 from tests.table_files import read
 
 from raylite import LimitExceeded, ParameterError
 from raylite.policies import limits
-from raylite.router.features.files.tables import csv_cells, json_batches, text_files
+from raylite.router.features.files.tables import csv_cells, csv_layout, json_batches, text_files
 
 PRICES = [("Tee", 1.5), ("Kaffee", 2.75)]
 YEARS = "year,ppm\n1990,354.4\n1991,355.6\n"
 PPM = [(1990, 354.4), (1991, 355.6)]
 TITLES = 'id\ttitle\n1\t"Blue\n2\tOther\n3\tSingle 12"\n'
 RESULT = {"results": [{"id": 1}, {"id": 2}], "success": True, "meta": {}}
+ADDRESSES = "address\nMain St, Salem, MA\nElm St, Reno, 89501\n"
+TSV = {"kind": "tsv"}
 BLOBS = {"existing": {"b": "BLOB"}}
 
 
@@ -51,6 +54,21 @@ READINGS = {
     "no quotes beside an empty row": ('a,b\n\n"",x"\n', {"quotes": False}, [('""', 'x"')], "Empty rows"),
     "quotes confirmed": ('a\tb\n1\t"x"\n', {"quotes": True}, [(1, "x")], "^$"),
     "quoted header": ('"a"\t"b"\n1\t"x"\n', {}, [(1, "x")], "^$"),
+    "names that need quotes": ('"a,b","c;d"\n"",x\n', {}, [("", "x")], "^$"),
+    "quoted text beside NULL": ('"a","b"\n"",1\n"x",""\n,3\n', {}, [("", 1), ("x", None), (None, 3)], "^$"),
+    "every field quoted": ('"a","b"\n"","1"\n"x",""\n', {}, [(None, 1), ("x", None)], "^[^.]* NULL in 'a'.$"),
+    "TSV with an address": (
+        ADDRESSES,
+        TSV,
+        [("Main St, Salem, MA",), ("Elm St, Reno, 89501",)],
+        "',' also fits",
+    ),
+    "TSV with lists": ("tags\na|b|c\nd|e|f\n", TSV, [("a|b|c",), ("d|e|f",)], "also fits"),
+    "TSV with a comma in its name": ("last, first\nLee, Al\n", TSV, [("Lee, Al",)], "also fits"),
+    "TSV with one comma": ("a,b\nx\ny\n", TSV, [("x",), ("y",)], "also fits"),
+    "TSV of words": ("a\nx\n", TSV, [("x",)], "^$"),
+    "CSV called TSV": (YEARS, TSV, PPM, "^t is not TSV: its fields were split at ','"),
+    "TSV called CSV": (YEARS.replace(",", "\t"), {"kind": "csv"}, PPM, "^t is not CSV"),
     "long quoted field": ('a,b\n1,"x\r\n\n""\ny"\n2,z\n', {}, [(1, 'x\r\n\n"\ny'), (2, "z")], "^$"),
     "years as names": ("land,2020,2021\nA,1,2\n", {}, [("A", 1, 2)], "'2020' looks like a value"),
     "dates as names": ("land,1/22/20\nA,1\n", {}, [("A", 1)], "^$"),
@@ -247,3 +265,30 @@ def test_row_past_the_size_limit_is_not_called_unclosed(tmp_path, monkeypatch):
         monkeypatch.setattr(limits, "ROW_BYTES", row_bytes)
         with pytest.raises(LimitExceeded, match="row that starts in line 2"):
             read(tmp_path / "t", tmp_path / "scratch")
+
+
+@pytest.mark.parametrize(
+    ("start", "piece", "line"),
+    [("a,b\n1,2", ",", 2), ("a,b", ",", 1), ('a,b\n1,"x\ny"', ",", 2), ("a,b\n1,2", "," * 999 + '"\n"', 2)],
+    ids=["row", "header", "after a line break", "over many lines"],
+)
+def test_row_with_millions_of_fields_is_refused_unparsed(tmp_path, monkeypatch, start, piece, line):
+    size = 4 << 20
+    (tmp_path / "t").write_text(start + piece * (size // len(piece)) + "\n")
+    monkeypatch.setattr(csv_cells, "_MAX_FIELDS_PER_ROW", 1000)
+    monkeypatch.setattr(csv_cells, "_READ_BLOCK_CHARACTERS", 1000)
+    monkeypatch.setattr(csv_layout, "CANDIDATE_DELIMITERS", ",")
+    tracemalloc.start()
+    try:
+        with pytest.raises(ParameterError, match=f"line {line} of t has more than 1,000 fields"):
+            read(tmp_path / "t", tmp_path / "scratch")
+        assert tracemalloc.get_traced_memory()[1] < 8 * size  # the size of a list of the fields
+    finally:
+        tracemalloc.stop()
+
+
+def test_delimiters_in_quotes_are_not_counted_as_fields(parse, monkeypatch):
+    monkeypatch.setattr(csv_cells, "_MAX_FIELDS_PER_ROW", 5)
+    text = ",," * 20_000 + '"\n' + ",,," * 20_000
+    quoted = text.replace('"', '""')
+    assert parse("a,b,c\n" + f'5" disk,"{quoted}",1\n' * 3).rows == [('5" disk', text, 1)] * 3

@@ -115,7 +115,7 @@ def test_column_type_fits_every_cell(parse, blocks, cells, kind, values):
         ("t.csv", "a,b\n1,é\n".encode() + "2,é\n".encode("cp1252"), "line 3 .* although other lines are"),
         ("t.csv", gzip.compress(CLEAN.encode())[:-9], "truncated"),
         ("t.xlsx", b"PK\x03\x04...", "spreadsheet"),
-        ("t.parquet", CLEAN, "as a Parquet file"),
+        ("t.parquet", b"PAR1\x15\x04", "as a Parquet file"),
         ("t.json", '[{"a": 1},\n{"a": 2}', "ends too early, in line 2"),
         ("t.jsonl", '{"a": 1}\n{"a": nope}\n', "line 2 of t.jsonl"),
         ("t.json", "[[1, 2]]", "expected an object"),

@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import shutil
+import tarfile
 from contextlib import closing
 
 import apsw
@@ -40,10 +41,13 @@ def test_every_unicode_encoding_gives_the_same_sql(tmp_path, encoding):
         ("id\tname\n1\ta\n".encode("utf-16"), "looks like TSV"),
         (b"id;name\r\n1;a\r\n", "looks like CSV"),
         (gzip.compress(b' [{"id": 1}]'), "looks like JSON"),
-        (b"PAR1\x15\x04\xff", "looks like Parquet"),
+        (b"PAR1\x15\x04\xff", "is a Parquet file"),
         (b"PK\3\4\x14\0", "ZIP archive"),
+        (gzip.compress(tarfile.TarInfo("a.sql").tobuf() + SQL.encode()), "is a tar archive, not SQL.*Unpack"),
+        (b"\n<!doctype html>\n<title>Not found, sorry</title>", "is XML or HTML, not SQL"),
+        (b"PGDMP\x01\x0e\0", "pg_dump"),
     ],
-    ids=range(9),
+    ids=range(12),
 )
 def test_unusable_input_is_refused_with_its_cause(tmp_path, data, cause):
     with pytest.raises(ParameterError, match=cause):
