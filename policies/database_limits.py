@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from raylite.policies import limits
-from raylite.policies.errors import NotAllowed, ParameterError, StatementError
+from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
 
 MIN_MAX_BYTES: Final = 4096
 """The size of an empty database, which is one page."""
@@ -84,3 +84,10 @@ def database_full_error(max_bytes: int) -> StatementError:
         "Delete rows, or raise the limit with `raylite limits`"
     )
     return StatementError(message, _SQLITE_FULL, -1)
+
+
+def describe_exceeded_limit(error: Error | None) -> str:
+    """Return the message of a `read_only_error` or a `database_full_error`, and "" for anything else."""
+    if isinstance(error, StatementError) and error.code in (_SQLITE_READONLY, _SQLITE_FULL):
+        return error.message
+    return ""

@@ -58,7 +58,6 @@ class QueryDispatcher:
     Attributes:
         rejects_queries_until: The `boottime` until which new queries are rejected, because the primary is
             about to be stopped.
-        read_only_error: The error for writes while the database is read-only, or None.
     """
 
     def __init__(
@@ -105,7 +104,6 @@ class QueryDispatcher:
         self._admission_control = workers.resources.admission_control
         self._admitted_query_count = self._active_drain_call_count = 0
         self.rejects_queries_until = 0.0
-        self.read_only_error: Error | None = None
         self._write_job_factories, self._on_write_job_ended = job_factories, after_write
         self.writer = Writer(core.database_name, file, workers, handoff, self, config.transaction_seconds)
         self.read_pool = ReadPool(
@@ -392,7 +390,7 @@ class QueryDispatcher:
     def write_rejection_error(self) -> Error | None:
         """Return the error for writes while the database is read-only, followers' disks are full or uploads lag."""
         return (
-            self.read_only_error
+            self._database_file.engine.query_tracer.read_only_error
             or self._commit_wait_gate.write_rejection_error(boottime())
             or (self._archive_manager.write_rejection_error if self._archive_manager else None)
         )

@@ -133,6 +133,7 @@ class Primary(ActorService):
         self._import_export_handler: PrimaryImportExportHandler | None = None
         self._function_call_job_factory: FunctionCallJobFactory | None = None
         self._cursor_manager: CursorManager | None = None
+        self._vector_index_scheduler: VectorIndexScheduler | None = None
         self._follower_replacer: FollowerReplacer | None = None
         self._periodic_restore_check: PeriodicRestoreCheck | None = None
         self.live_query_server: LongPollServer | None = None
@@ -357,7 +358,7 @@ class Primary(ActorService):
     # Limits
 
     async def set_limits(self, database_id: str, new: VersionedLimits) -> None:
-        """Enforce these limits from the next query, unless they are older than the current ones."""
+        """Enforce these limits from the next statement, unless they are older than the current ones."""
         self.time_travel.require_matching_database_id(database_id)
         if new.version > self._limits.version:
             self._limits = new
@@ -367,9 +368,11 @@ class Primary(ActorService):
         if self._database_file is not None and self._query_dispatcher is not None:
             current = self._limits.values
             self._database_file.engine.size_limit.max_bytes = current.max_bytes
-            self._query_dispatcher.read_only_error = (
+            self._database_file.engine.query_tracer.read_only_error = (
                 read_only_error(self.config.database) if current.read_only else None
             )
+            if self._vector_index_scheduler is not None:
+                self._vector_index_scheduler.restart()
 
     async def _fetch_limits(self) -> None:
         """Get the current limits from the registry, because a dedicated actor restarts with its first arguments.
@@ -625,7 +628,9 @@ class Primary(ActorService):
                 self.process_context.function_process_pool,
             )
         )
-        indexing = VectorIndexScheduler(database_id, self._database_file, self._startup_gate, self.spawn)
+        indexing = self._vector_index_scheduler = VectorIndexScheduler(
+            database_id, self._database_file, self._startup_gate, self.spawn
+        )
         self._query_dispatcher = QueryDispatcher(
             self,
             self.replicator,
@@ -646,7 +651,6 @@ class Primary(ActorService):
         )
         self._enforce_limits()
         self._usage_meter.record_size(self._database_bytes())
-        indexing.start_if_needed()
         self._accepts_queries = True
         self._database_opened_at = boottime()
         self.replicator.on_replay_finished()

@@ -67,7 +67,7 @@ from raylite.actors.sqlite.point_statements import PointStatementDetector
 from raylite.actors.sqlite.pragmas import is_pragma_value_on
 from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.sqlite.size import DatabaseSizeTracker
-from raylite.actors.sqlite.size_limit import SizeLimit
+from raylite.actors.sqlite.size_limit import SizeLimit, is_deletion
 from raylite.actors.sqlite.statement_run import StatementRun, flag_statements_that_changed_db
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.sqlite.undecoded_text import (
@@ -312,7 +312,7 @@ class Engine:
         self._commit_notifier.defers_commit_callback = query.mode is not Mode.SCRIPT
         try:
             if self.size_limit.max_bytes or self.size_limit.is_set_in_sqlite:
-                self.size_limit.apply(_statement_texts(query))
+                self.size_limit.apply(is_deletion=self._is_deletion(query))
             # This test saves three calls in a point read.
             if query.dialect is Dialect.RAYLITE is self._d1_limits.last_query_dialect:
                 self._run_query(query)
@@ -586,9 +586,15 @@ class Engine:
         """
         if self._commit_notifier.has_undelivered_commit:
             raise self.undelivered_commit_error()
+
+        def before_step(pages: int) -> None:
+            if (refusal := self.query_tracer.read_only_error) is not None:
+                raise refusal.with_traceback(None)
+            on_progress(pages)
+
         try:
             self.size_limit.apply()
-            overwrite_database(self.connection, source, on_progress, self._commit_notifier.on_commit_start)
+            overwrite_database(self.connection, source, before_step, self._commit_notifier.on_commit_start)
             self._point_statement_detector.is_schema_version_current = False
             for extension in self._extensions:
                 extension.on_database_opened()
@@ -791,6 +797,7 @@ class Engine:
         self._notify_transaction_start()
         self._begin_transaction()
         job()
+        self.query_tracer.raise_if_writes_are_refused()
         self._commit()
 
     @contextlib.contextmanager
@@ -866,6 +873,16 @@ class Engine:
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
         return is_single and not self._has_changed_pragmas
 
+    def _is_deletion(self, query: Query) -> bool:
+        """Return whether the query frees space, and may therefore exceed the size limit."""
+        return all(is_deletion(one.sql) for one in query.statements) or any(
+            one.is_deletion(query.statements) for one in self._extensions
+        )
+
+    def _apply_size_limit_in_script(self, sql: str) -> None:
+        if self.size_limit.max_bytes or self.size_limit.is_set_in_sqlite:
+            self.size_limit.apply(is_deletion=is_deletion(sql) and not self.query_tracer.is_running_bulk_job)
+
     def _run_query(self, query: Query) -> None:
         if query.transaction:
             self._run_in_interactive_transaction(query)
@@ -929,7 +946,18 @@ class Engine:
         else:
             self.authorizer.allows_savepoints = True
             self._run_with_extension_write_hooks(query)
+            self._roll_back_if_read_wrote_under_refusal()
         flag_statements_that_changed_db(self.query_tracer.finished_statements)
+
+    def _roll_back_if_read_wrote_under_refusal(self) -> None:
+        """A function can write from within a statement that SQLite reports as read-only, as FTS4's `optimize` does."""
+        for run in self.query_tracer.finished_statements:
+            if run.total_changed_rows and run.compiled_statement.readonly:
+                try:
+                    self.query_tracer.raise_if_writes_are_refused()
+                except Error:
+                    self.roll_back()
+                    raise
 
     def _needs_savepoint(self, query: Query) -> bool:
         """Return whether the query needs a savepoint, because a failure could leave some of its changes.
@@ -1232,6 +1260,7 @@ class Engine:
             raise Corrupt("the database file", self.path, reason)
         self._size = DatabaseSizeTracker(self.path, connection, self.internal_sql_runner, self._is_read_only)
         self.size_limit = SizeLimit(self.path, self.internal_sql_runner, self._size.page_size_bytes)
+        self.query_tracer.before_script_statement = self._apply_size_limit_in_script
         self._commit_notifier.on_wal_frame_count_changed = self._size.update_from_commit
 
     def _create_traced_cursor(self) -> Cursor:
@@ -1242,12 +1271,6 @@ class Engine:
 
 def _exec_trace_aborting_statement(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
     return False
-
-
-def _statement_texts(query: Query) -> Iterator[str]:
-    if query.mode is Mode.SCRIPT:
-        return _split_script(query.statements[0].sql)
-    return (one.sql for one in query.statements)
 
 
 def _split_script(script: str) -> Iterator[str]:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 import apsw
+
+from raylite.policies.query import Statement
 
 
 class EngineExtension:
@@ -37,6 +40,10 @@ class EngineExtension:
 
     def on_statement_compiled(self, sql: str, cursor: apsw.Cursor) -> None:
         """Inspect a client's statement before it runs, if it changes the schema or names an internal object."""
+
+    def is_deletion(self, statements: Sequence[Statement]) -> bool:
+        """Return whether the statements ask this extension to free space, so that a full database must accept them."""
+        return False
 
     def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the extension must act before and after this statement, through `wrap_statement`.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -19,6 +18,11 @@ _SHRINKING_KEYWORDS: Final = frozenset({"DELETE", "DROP", "VACUUM", "COMMIT"})
 _HEADROOM_BYTES: Final = 1 << 20
 
 
+def is_deletion(sql: str) -> bool:
+    """Return whether a statement frees space, or commits statements that may have."""
+    return first_word(sql) in _SHRINKING_KEYWORDS
+
+
 class SizeLimit:
     """The size limit of one write connection.
 
@@ -26,7 +30,7 @@ class SizeLimit:
     the limit plus 1 MiB. That headroom is finite because a trigger can turn a deletion into an insert.
 
     Attributes:
-        max_bytes: The limit, or None. Any thread may set it, and it applies from the next query.
+        max_bytes: The limit, or None. Any thread may set it, and it applies from the next `apply`.
         is_set_in_sqlite: Whether the connection still has a limit from an earlier `apply`.
     """
 
@@ -36,10 +40,10 @@ class SizeLimit:
         self.is_set_in_sqlite, self._max_pages = False, 0
         self.apply()
 
-    def apply(self, statements: Iterable[str] = ("INSERT",)) -> None:
+    def apply(self, *, is_deletion: bool = False) -> None:
         """Set SQLite's limit for the statements that run next."""
         allowed = limit = self.max_bytes
-        if limit is not None and all(first_word(sql) in _SHRINKING_KEYWORDS for sql in statements):
+        if limit is not None and is_deletion:
             allowed = min(2 * limit + _HEADROOM_BYTES, limits.DATABASE_BYTES)
         pages = (allowed or limits.DATABASE_BYTES) // self._page_bytes
         # SQLite raises the value to the file's size, so an oversized file is set again until it has shrunk.

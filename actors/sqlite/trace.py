@@ -98,6 +98,8 @@ class QueryTracer:
         change_counter: Counts the clients' changes on the write connection. An extension replaces it to
             hide its own writes.
         extensions: The engine's extensions.
+        read_only_error: The error for statements that would write, or None. Any thread may set it at any time.
+        before_script_statement: Called with each statement of a script or bulk job, before it runs.
         is_on_event_loop: Whether the next query blocks an event loop.
         first_row_batch_selector: Selects the rows of a read that go into the first response. A write is
             never split into batches, because the result that is stored for its retries must be complete.
@@ -139,6 +141,8 @@ class QueryTracer:
         self.finished_statements: list[StatementRun] = []
         self.has_query_written = self.needs_writer = False
         self._error_if_write_attempted: Error | None = None
+        self.read_only_error: Error | None = None
+        self.before_script_statement: Callable[[str], None] = lambda sql: None
         self._d1_metadata_tracker: D1MetadataTracker | None = None
         self._d1_limits: D1Limits | None = None
         self._d1_limits_suspended_for_ddl: D1Limits | None = None
@@ -261,8 +265,8 @@ class QueryTracer:
             return True
         now = boottime()
         self.deadline.raise_if_expired_or_interrupted(now)
-        if self._is_script and not self._is_running_bulk_job:
-            self.result_limits.count_script_statement_overhead()
+        if self._is_script:
+            self._start_script_statement(sql)
         authorizer = self._authorizer
         authorizer.last_refusal_error = None
         if authorizer.saw_schema_change or VECTOR_SCHEMA_OBJECT_PREFIX in sql.lower():
@@ -321,11 +325,22 @@ class QueryTracer:
         self.result_limits.account_for_columns(compiled)
         return True
 
-    def authorize_and_record_write(self) -> None:
-        """Mark the current query as a write. If `start_query` was given a `refusal` error, raise that instead."""
-        if self._error_if_write_attempted is not None:
+    def _start_script_statement(self, sql: str) -> None:
+        self.before_script_statement(sql)
+        if self._is_running_bulk_job:
+            self.raise_if_writes_are_refused()
+        else:
+            self.result_limits.count_script_statement_overhead()
+
+    def raise_if_writes_are_refused(self) -> None:
+        """Raise `read_only_error`, or the `refusal` error that `start_query` was given, if there is one."""
+        if (refusal := self._error_if_write_attempted or self.read_only_error) is not None:
             # The error is shared between queries, so its traceback must not retain this one.
-            raise self._error_if_write_attempted.with_traceback(None)
+            raise refusal.with_traceback(None)
+
+    def authorize_and_record_write(self) -> None:
+        """Mark the current query as a write, or raise if writes are refused."""
+        self.raise_if_writes_are_refused()
         self.has_query_written = True
 
     def collect_rows(self, cursor: Iterable[Row]) -> None:
@@ -374,9 +389,10 @@ class QueryTracer:
             self._d1_limits_suspended_for_ddl = None
         now = boottime()
         self.deadline.raise_if_expired_or_interrupted(now)
-        if now > self._time_budget_ends_at if cached.readonly else self._error_if_write_attempted is not None:
+        if not cached.readonly:
+            self.authorize_and_record_write()
+        elif now > self._time_budget_ends_at:
             return False
-        self.has_query_written = self.has_query_written or not cached.readonly
         self._authorizer.was_called_since_reset = False
         self._current_statement = StatementRun(cached, now, self._connection.total_changes())
         if cached.columns:
@@ -416,6 +432,7 @@ class QueryTracer:
                     or not self.parameter_row_number % _PARAMETER_ROWS_PER_DEADLINE_CHECK
                 ):
                     self.deadline.raise_if_expired_or_interrupted(boottime())
+                    self.raise_if_writes_are_refused()
                 yield row
                 own += connection.changes()
 
@@ -520,6 +537,11 @@ class QueryTracer:
     def current_statement(self) -> StatementRun | None:
         """The statement that has started and is not known to have finished."""
         return self._current_statement
+
+    @property
+    def is_running_bulk_job(self) -> bool:
+        """Whether the current query is a bulk job, such as an import."""
+        return self._is_running_bulk_job
 
     @property
     def has_time_budget(self) -> bool:

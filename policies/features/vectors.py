@@ -23,6 +23,10 @@ INDEX_DDL_REQUESTS_SCHEMA_SQL: Final = (
 
 Clients write no other table of the vector indexes. Dumps contain this SQL, so it must never change.
 """
+INSERT_INDEX_REQUEST_SQL: Final = (
+    f"INSERT OR REPLACE INTO {INDEX_DDL_REQUESTS_TABLE} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
+)
+"""The SQL that stores the fields of a `VectorIndexRequest`."""
 
 DISTANCE_FUNCTIONS: Final = {"cosine": "vec1_cos_distance", "l2": "vec1_l2_distance"}
 VECTOR_ELEMENT_BYTES: Final = 4
@@ -76,6 +80,7 @@ class VectorIndex(msgspec.Struct, frozen=True):
         building: Whether the primary is still building the index. Searches use the previous index meanwhile, or are
             exact.
         problem: Why the index's model could not be used, or `""`. The index is then untrained.
+        stalled: Why the build cannot continue, or `""`. The cause is a limit of the database, such as its size.
     """
 
     table: str
@@ -86,6 +91,7 @@ class VectorIndex(msgspec.Struct, frozen=True):
     recall: float
     building: bool = False
     problem: str = ""
+    stalled: str = ""
 
 
 def vector_index_needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:

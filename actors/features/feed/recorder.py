@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, cast
@@ -107,6 +107,13 @@ class ChangeFeedRecorder(EngineExtension):
         self._preupdate_hook_error = self._inserted_row_to_reread = None
         self._change_buffer.clear()
 
+    def is_deletion(self, statements: Sequence[Statement]) -> bool:
+        """Return whether the statements change the feed's settings without enabling a table."""
+        return all(
+            one.sql == ALTER_FEED_SQL and not _decode_settings_change(one).tables_to_enable
+            for one in statements
+        )
+
     def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the statement must run inside `wrap_statement`: a schema change while the feed is on."""
         return self.needs_write_hooks and first_word(sql) in DDL_KEYWORDS
@@ -138,11 +145,7 @@ class ChangeFeedRecorder(EngineExtension):
                 self._record_existing_rows(entry.new)
 
     def _create_settings_change_job(self, statement: Statement) -> WriteTransactionBody:
-        try:
-            alteration = msgspec.json.decode(str(*statement.params[:1]), type=FeedSettingsChange)
-        except msgspec.DecodeError as error:
-            raise ParameterError(f"the settings of the change feed are invalid: {error}") from None
-        return partial(self._change_feed_settings, alteration)
+        return partial(self._change_feed_settings, _decode_settings_change(statement))
 
     def _change_feed_settings(self, alteration: FeedSettingsChange) -> None:
         """Change the feed's settings within the open transaction, and trim every row beyond the retention limits."""
@@ -244,6 +247,13 @@ class ChangeFeedRecorder(EngineExtension):
             or self._preupdate_hook_error is not None
             or self._inserted_row_to_reread is not None
         )
+
+
+def _decode_settings_change(statement: Statement) -> FeedSettingsChange:
+    try:
+        return msgspec.json.decode(str(*statement.params[:1]), type=FeedSettingsChange)
+    except msgspec.DecodeError as error:
+        raise ParameterError(f"the settings of the change feed are invalid: {error}") from None
 
 
 def _invalid_utf8_error(table: FeedTable) -> NotAllowed:

@@ -42,6 +42,8 @@ _INDEX_REQUEST_FOR_COLUMN_SQL: Final = (
     f"SELECT {_INDEX_REQUEST_COLUMNS_SQL}, NULL FROM {INDEX_DDL_REQUESTS_TABLE} "
     "WHERE table_name = ? AND column_name = ?"
 )
+INDEX_REQUEST_ORDER_SQL: Final = "ORDER BY dimensions IS NOT 0, rowid"
+"""Drops come first, because a build that does not fit into the database must not block them."""
 _TABLE_EXISTS_SQL: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?"
 
 
@@ -124,14 +126,17 @@ def index_request_from_build(
 def read_index_requests(
     connection: Connection, *, with_models: bool = True, limit: int = -1
 ) -> list[VectorIndexRequest | None]:
-    """Return the queued requests to create or drop vector indexes, the oldest first.
+    """Return the queued requests to create or drop vector indexes, in the order in which they are carried out.
 
     Any client that can write can add a request, so it may be malformed. Such a request is returned as None.
     """
     if not has_table(connection, INDEX_DDL_REQUESTS_TABLE):
         return []
     model = "CAST(model AS BLOB)" if with_models else "NULL"
-    sql = f"SELECT {_INDEX_REQUEST_COLUMNS_SQL}, {model} FROM {INDEX_DDL_REQUESTS_TABLE} ORDER BY rowid LIMIT {limit}"
+    sql = (
+        f"SELECT {_INDEX_REQUEST_COLUMNS_SQL}, {model} FROM {INDEX_DDL_REQUESTS_TABLE} "
+        f"{INDEX_REQUEST_ORDER_SQL} LIMIT {limit}"
+    )
     return [_index_request_from_row(row) for row in connection.execute(sql, can_cache=False)]
 
 

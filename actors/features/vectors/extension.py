@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from typing import Final
 
 import apsw
@@ -17,7 +17,12 @@ from raylite.actors.sqlite.errors import QUERY_ERRORS
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.policies.errors import Error
-from raylite.policies.features.vectors import VECTOR_SCHEMA_OBJECT_PREFIX
+from raylite.policies.features.vectors import (
+    INDEX_DDL_REQUESTS_SCHEMA_SQL,
+    INSERT_INDEX_REQUEST_SQL,
+    VECTOR_SCHEMA_OBJECT_PREFIX,
+)
+from raylite.policies.query import Statement
 from raylite.policies.sql.tokens import first_word
 
 _ALTER_OR_TRIGGER_PATTERN: Final = re.compile("ALTER|TRIGGER", re.IGNORECASE)
@@ -28,12 +33,13 @@ class VectorExtension(EngineExtension):
 
     Attributes:
         has_indexing_work: Whether the indexer may have work. The event loop reads it between the writer's jobs.
+        has_new_request: Set when a client may have asked to create or drop an index. The event loop clears it.
     """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._bypass_authorizer = VectorSqlFunctions(engine, self._request_indexing).bypass_authorizer
-        self.has_indexing_work = self._may_have_indexes = False
+        self.has_indexing_work = self.has_new_request = self._may_have_indexes = False
 
     def run_index_maintenance_step(self, seconds: float, refusal: Error | None) -> ExecutionResult:
         """Run one step of the indexer in its own transaction. Set `has_indexing_work` if more work remains."""
@@ -67,7 +73,15 @@ class VectorExtension(EngineExtension):
         if VECTOR_SCHEMA_OBJECT_PREFIX not in sql.lower():
             self.has_indexing_work = self.has_indexing_work or self._may_have_indexes
         elif not cursor.is_readonly:
-            self._may_have_indexes = self.has_indexing_work = True
+            self._may_have_indexes = self.has_indexing_work = self.has_new_request = True
+
+    def is_deletion(self, statements: Sequence[Statement]) -> bool:
+        """Return whether the statements store a request to drop an index, which has no dimensions and no model."""
+        is_request = [one.sql for one in statements] == [
+            INDEX_DDL_REQUESTS_SCHEMA_SQL,
+            INSERT_INDEX_REQUEST_SQL,
+        ]
+        return is_request and statements[1].params[3:4] == (0,) and statements[1].params[8:] == (None,)
 
     def should_wrap_statement(self, sql: str) -> bool:
         """Return whether the statement is a schema change after which a vector index's triggers may need recreating."""

@@ -6,7 +6,9 @@ import math
 from array import array
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
+from dataclasses import dataclass
 from typing import Final, cast
+from weakref import WeakValueDictionary
 
 import apsw
 import msgspec
@@ -38,6 +40,21 @@ _CHANGED_ROWS_TO_WAKE_INDEXER: Final = limits.VECTOR_INDEX_UPDATE_THRESHOLD_ROWS
 _SQLITE_TYPE_NAMES: Final = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
 
 
+@dataclass
+class IndexerStatus:
+    """What a primary's read connections report about its indexer. A full database has no room to store it.
+
+    Attributes:
+        stall_reason: The message of the limit that rejected the last step, or "".
+    """
+
+    stall_reason: str = ""
+
+
+indexer_status_by_path: Final[WeakValueDictionary[str, IndexerStatus]] = WeakValueDictionary()
+"""The status of each indexer in this process, by the path of its database file."""
+
+
 class VectorSqlFunctions(EngineExtension):
     """Loads the vec1 extension into one connection, and registers raylite's vector SQL functions.
 
@@ -46,7 +63,7 @@ class VectorSqlFunctions(EngineExtension):
     """
 
     def __init__(self, engine: Engine, on_backlog: Callable[[], None] = lambda: None) -> None:
-        self._connection, self._authorizer = engine.connection, engine.authorizer
+        self._connection, self._authorizer, self._path = engine.connection, engine.authorizer, engine.path
         self._set_sql_profiling, self._on_indexing_backlog = (
             engine.query_tracer.set_scanned_row_counting,
             on_backlog,
@@ -92,7 +109,11 @@ class VectorSqlFunctions(EngineExtension):
             self.bypass_authorizer(),
             closing(self._connection.execute("SELECT count(*) FROM sqlite_schema")),
         ):
-            return msgspec.json.encode(catalog.describe_indexes(self._connection)).decode()
+            indexes = catalog.describe_indexes(self._connection)
+        reason = indexer_status_by_path.get(self._path, IndexerStatus()).stall_reason
+        return msgspec.json.encode(
+            [msgspec.structs.replace(one, stalled=reason) if one.building else one for one in indexes]
+        ).decode()
 
     def _find_index_distance_metric(self, table: Value, column: Value) -> str | None:
         index = self._find_current_index_build(table, column) or self._find_pending_index_request(

@@ -85,7 +85,7 @@ class VectorIndexer:
         elif waiting := catalog.read_index_requests(self._connection, limit=1):
             self._execute_sql(
                 f"DELETE FROM {INDEX_DDL_REQUESTS_TABLE} "
-                f"WHERE rowid = (SELECT min(rowid) FROM {INDEX_DDL_REQUESTS_TABLE})"
+                f"WHERE rowid = (SELECT rowid FROM {INDEX_DDL_REQUESTS_TABLE} {catalog.INDEX_REQUEST_ORDER_SQL})"
             )
             if waiting[0] is not None:
                 self._columns_with_rebuilt_index.discard(case_folded_column_key(waiting[0]))

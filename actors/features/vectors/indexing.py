@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Final
 
 from raylite.actors.features.vectors.extension import VectorExtension
+from raylite.actors.features.vectors.functions import IndexerStatus, indexer_status_by_path
 from raylite.actors.platform import machine
 from raylite.actors.service.service import SpawnTaskCallback
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob, InternalWriteJobRunner
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
+from raylite.policies.database_limits import describe_exceeded_limit
 from raylite.policies.errors import Error
 
 _INDEX_STEP_RETRY_BACKOFF: Final = Backoff(0.05, 60.0)
@@ -45,29 +48,44 @@ class VectorIndexScheduler:
         self._database_id, self._job_runner, self._spawn_task = database_id, runner, spawn
         self._vector_extension = file.engine.get_extension(VectorExtension)
         self._is_running = False
+        self._restart_event = asyncio.Event()
+        self._status = indexer_status_by_path[file.engine.path] = IndexerStatus()
 
     def start_if_needed(self) -> None:
         """Start the background indexing task if the indexer has work and the task is not running."""
-        if self._vector_extension.has_indexing_work and not self._is_running:
+        if self._vector_extension.has_new_request:
+            self.restart()
+        elif self._vector_extension.has_indexing_work and not self._is_running:
             self._is_running = True
             self._spawn_task(self._run_index_steps_until_done())
+
+    def restart(self) -> None:
+        """Forget earlier failures and continue at once, because the database's limits or the requests have changed."""
+        self._status.stall_reason, self._vector_extension.has_new_request = "", False
+        self._restart_event.set()
+        self.start_if_needed()
 
     async def _run_index_steps_until_done(self) -> None:
         failures = 0
         try:
             while self._vector_extension.has_indexing_work and failures < _MAX_INDEX_STEP_ATTEMPTS:
-                if await self._run_index_step():
-                    failures = 0
-                else:
-                    await asyncio.sleep(
-                        _INDEX_STEP_RETRY_BACKOFF.delay_seconds(failures, machine.current_machine.random())
+                self._restart_event.clear()
+                error = await self._run_index_step()
+                if not self._restart_event.is_set():
+                    self._status.stall_reason = describe_exceeded_limit(error)
+                if error is not None:
+                    seconds = _INDEX_STEP_RETRY_BACKOFF.delay_seconds(
+                        failures, machine.current_machine.random()
                     )
-                    failures += 1
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(seconds):
+                            await self._restart_event.wait()
+                failures = 0 if error is None or self._restart_event.is_set() else failures + 1
         finally:
             self._is_running = False
 
-    async def _run_index_step(self) -> bool:
-        """Run one step of the vector indexer, and return whether it succeeded.
+    async def _run_index_step(self) -> Error | None:
+        """Run one step of the vector indexer, and return its error, if any.
 
         Searches stay correct after a failure, because they also read the rows that are not indexed.
         """
@@ -75,6 +93,6 @@ class VectorIndexScheduler:
             result, _ = await self._job_runner.run(
                 self._database_id, IndexMaintenanceStepJob(limits.IMPORT_EXPORT_TIMEOUT_SECONDS)
             )
-        except Error:
-            return False
-        return result.execution_result.error is None
+        except Error as error:
+            return error
+        return result.execution_result.error

@@ -565,6 +565,7 @@ class Database(DatabaseOrSession):
             LimitExceeded: The vectors have more than 4,096 dimensions.
             Interrupted: The timeout expired before the build began.
             OutcomeUnknown: The timeout expired during the build, which continues. See `vector_indexes`.
+            PartlyApplied: A limit of the database has stopped the build, which continues once the limit allows.
 
         Example:
             ```python

@@ -20,13 +20,15 @@ from raylite.policies.errors import (
     LimitExceeded,
     OutcomeUnknown,
     ParameterError,
+    PartlyApplied,
+    StatementError,
     Unavailable,
 )
 from raylite.policies.features.feed import casefold_table_name
 from raylite.policies.features.vector_guard import check_not_vector_table
 from raylite.policies.features.vectors import (
     INDEX_DDL_REQUESTS_SCHEMA_SQL,
-    INDEX_DDL_REQUESTS_TABLE,
+    INSERT_INDEX_REQUEST_SQL,
     VECTOR_ELEMENT_BYTES,
     VectorIndex,
     VectorIndexRequest,
@@ -88,7 +90,7 @@ async def create_index(
     _check_dimensions(dimensions)
     metric = metric or (existing.metric if existing else "cosine")
     rows = await vectors.count_vectors()
-    if existing and not (rebuild or existing.problem):
+    if existing and not (rebuild or existing.problem or existing.stalled):
         is_same = (existing.metric, existing.dimensions) == (metric, dimensions)
         if is_same and not vector_index_needs_training(existing.trained_rows, rows, dimensions):
             return existing
@@ -216,27 +218,30 @@ class _ColumnIndexManager:
 
         Return the resulting index, or None if the column no longer has one.
         """
-        values = msgspec.structs.astuple(request)
-        insert = bind_statement(
-            f"INSERT OR REPLACE INTO {INDEX_DDL_REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})",
-            values,
-        )
+        insert = bind_statement(INSERT_INDEX_REQUEST_SQL, msgspec.structs.astuple(request))
         await self._primary_query_executor.run_query(
             Mode.BATCH,
             (build_validated_statement(Mode.RUN, INDEX_DDL_REQUESTS_SCHEMA_SQL), insert),
             self._seconds_left(),
         )
         try:
-            return await self.wait_until_index_built()
+            index = await self.wait_until_index_built()
         except Unavailable as error:
             reason = f"the primary has accepted the change of the vector index, but not finished it: {error.summary}"
             raise OutcomeUnknown(self._primary_query_executor.router.name, reason) from error
+        if index is not None and index.stalled:
+            raise PartlyApplied(
+                StatementError.__name__,
+                f"the work on the vector index of {self._table}.{self._column} cannot continue: {index.stalled}",
+                "The request is stored, and the primary finishes it once the limit allows.",
+            )
+        return index
 
     async def wait_until_index_built(self) -> VectorIndex | None:
-        """Wait until the column's vector index is not being built. Return the index, or None if there is none."""
+        """Wait until the column's vector index is built or has stalled. Return the index, or None if there is none."""
         for attempt in count():
             index = await self.find_index()
-            if index is None or not index.building:
+            if index is None or not index.building or index.stalled:
                 break
             await asyncio.sleep(
                 _INDEX_BUILD_POLL_BACKOFF.delay_seconds(attempt, machine.current_machine.random())

@@ -1,9 +1,10 @@
 """A database's limits apply to every kind of write and every client."""
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from types import SimpleNamespace
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from tests.services.gateway import new_token
@@ -11,6 +12,7 @@ from tests.services.gateway import new_token
 import raylite
 import raylite.dbapi
 from raylite.actors.sqlite import size_limit
+from raylite.actors.sqlite.trace import QueryTracer
 
 LIMIT = 200_000
 LARGE = "INSERT INTO t (v) VALUES (zeroblob(300000))"
@@ -55,6 +57,112 @@ def test_limit_rejects_the_write_until_it_is_lifted(direct, tmp_path, write, lim
     assert direct.set_limits(max_bytes=None, read_only=False) == raylite.DatabaseLimits()
     WRITES[write](direct, tmp_path)
     assert size(direct) > LIMIT
+
+
+MARK = "SELECT 'the limit is set here'"
+
+
+def import_after_mark(db, folder):
+    (folder / "large.sql").write_text(f"{MARK}; {LARGE};")
+    db.import_file(folder / "large.sql")
+
+
+RUNNING_WRITES = {
+    "script": lambda db, _: db.exec(f"{MARK}; {LARGE}"),
+    "function": lambda db, _: db.call(lambda tx, *all: [tx.execute(one).rows for one in all], MARK, LARGE),
+    "import": import_after_mark,
+    "batch": lambda db, _: db.batch([MARK, LARGE]),
+}
+
+
+@pytest.mark.parametrize(
+    ("write", "limit", "message"),
+    [(one, {"read_only": True}, "is read-only") for one in RUNNING_WRITES]
+    + [(one, {"max_bytes": LIMIT}, "size limit") for one in ("script", "function", "import")],
+)
+def test_limit_stops_a_running_write(direct, tmp_path, monkeypatch, write, limit, message):
+    direct.execute(LARGE)  # the statement is now cached
+    direct.exec("DELETE FROM t; VACUUM")
+    finish = QueryTracer.finish_statement
+
+    def set_limit_after_mark(tracer):
+        if tracer.current_statement and MARK in tracer.current_statement.compiled_statement.sql:
+            direct.set_limits(**limit)
+        finish(tracer)
+
+    monkeypatch.setattr(QueryTracer, "finish_statement", set_limit_after_mark)
+    with pytest.raises(raylite.StatementError, match=message):
+        RUNNING_WRITES[write](direct, tmp_path)
+    assert direct.execute("SELECT count(*) FROM t").rows == [(0,)]
+
+
+def test_open_transaction_commits_only_its_earlier_writes(direct):
+    with direct.transaction() as tx:
+        tx.execute("INSERT INTO t (v) VALUES (?)", [1])
+        direct.set_limits(read_only=True)
+        with pytest.raises(raylite.StatementError, match="is read-only"):
+            tx.execute("INSERT INTO t (v) VALUES (?)", [2])
+    assert direct.execute("SELECT v FROM t").rows == [(1,)]
+
+
+def test_function_in_a_select_cannot_write_to_a_read_only_database(direct):
+    direct.exec("CREATE VIRTUAL TABLE f USING fts4; INSERT INTO f VALUES ('a'); INSERT INTO f VALUES ('b')")
+    direct.set_limits(read_only=True)
+    with pytest.raises(raylite.StatementError, match="is read-only"), direct.transaction() as tx:
+        tx.execute("SELECT optimize(f) FROM f LIMIT 1")
+    assert direct.execute("SELECT count(*) FROM f_segdir").rows == [(2,)]
+
+
+def add_vectors(db):
+    db.execute("CREATE TABLE docs (a BLOB, b BLOB)")
+    db.executemany("INSERT INTO docs VALUES (?, ?)", [[np.ones(8, "float32")] * 2] * 10)
+
+
+def leave_free_pages(db, pages):
+    db.execute("VACUUM")
+    db.set_limits(max_bytes=size(db) + pages * 4096)
+
+
+def test_index_build_reports_the_size_limit(direct, url, tokens):
+    add_vectors(direct)
+    leave_free_pages(direct, 2)
+    for db in (direct, raylite.connect(url, token=tokens["admin"])):
+        with pytest.raises(raylite.PartlyApplied, match="size limit"):
+            db.create_vector_index("docs", "a", timeout=30)
+        assert "size limit" in db.vector_indexes()[0].stalled
+    direct.set_limits(max_bytes=None)
+    assert not direct.create_vector_index("docs", "a", timeout=30).stalled
+
+
+def test_full_database_drops_a_vector_index(direct):
+    add_vectors(direct)
+    direct.create_vector_index("docs", "a")
+    direct.execute("DROP TABLE IF EXISTS absent")  # the indexer's last step runs first
+    leave_free_pages(direct, 0)
+    assert direct.drop_vector_index("docs", "a", timeout=30)
+    assert direct.vector_indexes() == []
+
+
+def test_stalled_build_does_not_block_a_drop(direct):
+    add_vectors(direct)
+    direct.create_vector_index("docs", "a")
+    direct.execute("DROP TABLE IF EXISTS absent")
+    leave_free_pages(direct, 2)
+    with pytest.raises(raylite.PartlyApplied, match="size limit"):
+        direct.create_vector_index("docs", "b", timeout=30)
+    assert direct.drop_vector_index("docs", "a", timeout=30)
+
+
+def test_full_database_disables_its_change_feed(direct):
+    direct.enable_changes("t")
+    direct.set_limits(max_bytes=size(direct))
+    with suppress(raylite.StatementError):  # fill the feed's page to the last bytes
+        for _ in range(1000):
+            direct.execute("INSERT INTO t (v) VALUES (NULL)")
+    for days in range(1, 4):
+        direct.(keep_seconds=days * 86400)
+    direct.disable_changes("t")
+    assert direct.change_feed().tables == ()
 
 
 def test_full_database_reads_deletes_and_reuses_the_space(direct):

@@ -7,11 +7,12 @@ import pytest
 from tests.simulation.system.helpers import core_of, insert, replace_primary, rows, until, used
 from tests.simulation.system.workload import prepared
 
+from raylite.actors.features.vectors import indexing
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.registry import Registry
 from raylite.policies.config import Config
 from raylite.policies.database_limits import DatabaseLimits, VersionedLimits
-from raylite.policies.errors import NotAllowed, StatementError, Unreachable
+from raylite.policies.errors import NotAllowed, PartlyApplied, StatementError, Unreachable
 from raylite.policies.system import REGISTRY_ACTOR_NAME
 
 PRIMARY = "primary:shop"
@@ -139,3 +140,21 @@ def test_restarted_primary_opens_without_the_registry_and_gets_its_limits_later(
 
     monkeypatch.setattr(Registry, "current_limits", if_reachable)
     used(use, config=Config(placement="dedicated"))
+
+
+def test_new_limits_restart_an_indexer_that_has_given_up(monkeypatch):
+    monkeypatch.setattr(indexing, "_MAX_INDEX_STEP_ATTEMPTS", 3)
+
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        created = await database.execute("CREATE TABLE docs (e BLOB)")
+        await database.set_limits(max_bytes=created.meta.size_after + 2 * 4096)
+        with pytest.raises(PartlyApplied, match="size limit"):
+            await database.create_vector_index("docs", "e", dimensions=8)
+        await asyncio.sleep(5)
+        assert (await database.vector_indexes())[0].building
+        await database.set_limits(max_bytes=None)
+        await asyncio.sleep(1)
+        assert not (await database.vector_indexes())[0].building
+
+    used(use)
