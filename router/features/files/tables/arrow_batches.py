@@ -291,7 +291,8 @@ def _is_collection_of_objects(value: Any) -> bool:
     if type(value) in (dict, list):
         return True
     if not (
-        isinstance(value, tuple | set | frozenset) or (getattr(value, "ndim", 0) and value.dtype == object)
+        isinstance(value, tuple | set | frozenset)
+        or (getattr(value, "ndim", 0) > 0 and value.dtype == object)
     ):
         return False
     return not any(getattr(one, "dtype", None) == "float32" and not one.ndim for one in value)

@@ -193,7 +193,6 @@ class CsvCellReader:
 
     def _parse_lines(self, lines: list[str]) -> Iterator[tuple[list[str], str, int]]:
         """Yield the cells, the text and the line number of each row that starts in these lines."""
-
         start = field_count = 0
         counted_row = -1
 

@@ -114,7 +114,9 @@ class TableSourceReader:
         """Return the format to read a file in. Raise `ParameterError` if its content has another than `named`."""
         name, head = file.display_name, file.read_first_bytes(SIGNATURE_BYTES)
         signature = identify_format(head)
-        if signature and not signature.is_certain and self._load_options.kind in (Format.CSV, Format.TSV):
+        options = self._load_options
+        insists_on_csv = named in (Format.CSV, Format.TSV) and (options.kind or options.skip_lines)
+        if signature and not signature.is_certain and insists_on_csv:
             signature = None
         if signature is None:
             if named not in (None, Format.CSV, Format.TSV) and _DELIMITED_LINE_PATTERN.match(

@@ -134,5 +134,6 @@ def test_first_field_may_hold_json_or_html(parse):
 
 def test_named_format_overrides_only_a_guess(parse):
     assert parse("<p>Hi</p>\n", "t", header=False, kind="csv").rows == [("<p>Hi</p>",)]
+    assert parse(b'{"version":2}\n' + CSV, "t.csv", skip_lines=1).rows == [(1, 2)]
     with pytest.raises(ParameterError, match="is XML or HTML"):
         parse(PAGE, "t", kind="csv")
