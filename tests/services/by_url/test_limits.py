@@ -160,7 +160,7 @@ def test_full_database_disables_its_change_feed(direct):
         for _ in range(1000):
             direct.execute("INSERT INTO t (v) VALUES (NULL)")
     for days in range(1, 4):
-        direct.(keep_seconds=days * 86400)
+        direct.set_change_retention(keep_seconds=days * 86400)
     direct.disable_changes("t")
     assert direct.change_feed().tables == ()
 
