@@ -56,10 +56,13 @@ class SnapshotState(msgspec.Struct, frozen=True, array_like=True):
         return SnapshotName(self.database_id, self.bookmark, self.time_us)
 
 
-class SnapshotChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SnapshotChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """A manifest's reference to a snapshot chunk of `page_count` consecutive pages.
 
-    `size_bytes` is the object's size in bytes.
+    Attributes:
+        digest: The hash of the pages.
+        size_bytes: The object's size in bytes.
+        label: The random last part of the object's name. Before format 5 it is empty, and the name ends in `digest`.
     """
 
     database_id: str
@@ -67,11 +70,12 @@ class SnapshotChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
     page_count: int
     size_bytes: int
+    label: bytes = b""
 
     @property
     def name(self) -> SnapshotChunkName:
         """The object name of the snapshot chunk."""
-        return SnapshotChunkName(self.database_id, self.upload_id, self.digest)
+        return SnapshotChunkName(self.database_id, self.upload_id, self.label or self.digest)
 
 
 class AncestorLogRange(msgspec.Struct, frozen=True, array_like=True):

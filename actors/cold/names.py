@@ -187,24 +187,24 @@ class SnapshotName(msgspec.Struct, frozen=True):
 
 
 class SnapshotChunkName(msgspec.Struct, frozen=True):
-    """The object name of a snapshot chunk: the upload's id (16 hexadecimal digits) and the digest of the pages."""
+    """The object name of a snapshot chunk: the upload's id (16 hexadecimal digits) and a label of 32 bytes."""
 
     database_id: str
     upload_id: str
-    digest: bytes
+    label: bytes
 
     def __post_init__(self) -> None:
         if (
             _UPLOAD_ID_PATTERN.fullmatch(self.upload_id) is None
-            or len(self.digest) != SNAPSHOT_CHUNK_DIGEST_BYTES
+            or len(self.label) != SNAPSHOT_CHUNK_DIGEST_BYTES
         ):
             raise ParameterError(
                 "cannot build an object name for a snapshot chunk from invalid parts "
-                f"(upload id {self.upload_id[:40]!r}, checksum of {len(self.digest)} bytes)"
+                f"(upload id {self.upload_id[:40]!r}, label of {len(self.label)} bytes)"
             )
 
     def __str__(self) -> str:
-        return f"{snapshot_chunk_folder(self.database_id)}/{self.upload_id}/{self.digest.hex()}"
+        return f"{snapshot_chunk_folder(self.database_id)}/{self.upload_id}/{self.label.hex()}"
 
 
 def _split_object_name(name: str) -> tuple[str, str, str]:

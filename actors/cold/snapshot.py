@@ -1,8 +1,9 @@
 """Writes and reads snapshots, which store a database's pages in snapshot chunks of bounded size.
 
-A snapshot chunk is named by the digest of its pages and by the upload that wrote it. An upload reuses the
-unchanged snapshot chunks of the newest manifest, and writes the others under its own id. It therefore never
-writes or lists an object that retention is about to delete. See docs/internals/formats.md.
+A snapshot chunk is named by the upload that wrote it and by a random label. A name is visible in an encrypted
+store, so it must not depend on the pages. An upload reuses the unchanged snapshot chunks of the newest manifest, and
+writes the others under its own id. It therefore never writes or lists an object that retention is about to delete.
+See docs/internals/formats.md.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from raylite.actors.cold.codec import CHECKSUM_BYTES, checksum, compress, decomp
 from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, SnapshotState, write_manifest
 from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName
 from raylite.actors.cold.store import Store, fetch_range
+from raylite.actors.platform import machine
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.policies.bookmark import empty_log_bookmark
 from raylite.policies.errors import Corrupt, Unreachable
@@ -94,7 +96,8 @@ def write_snapshot(
     """
     state = source.snapshot_state
     old = basis.chunks if basis else ()
-    by_digest = {one.digest: one for one in old if str(one.name) not in corrupt}
+    # A chunk without a label is written again, so that retention can delete the object whose name shows its digest.
+    by_digest = {one.digest: one for one in old if one.label and str(one.name) not in corrupt}
     deadline = upload.clock() + COLD_SNAPSHOT_TIMEOUT_SECONDS
     chunks: list[SnapshotChunkRef] = []
     for first in range(1, state.page_count + 1, PAGES_PER_SNAPSHOT_CHUNK):
@@ -106,9 +109,9 @@ def write_snapshot(
         pages = _read_pages(source, first, min(PAGES_PER_SNAPSHOT_CHUNK, state.page_count + 1 - first))
         digest = blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest()
         if digest not in by_digest:
-            by_digest[digest] = _write_snapshot_chunk(
-                store, SnapshotChunkName(state.database_id, upload.upload_id, digest), pages
-            )
+            label = machine.current_machine.secure_random_bytes(SNAPSHOT_CHUNK_DIGEST_BYTES)
+            name = SnapshotChunkName(state.database_id, upload.upload_id, label)
+            by_digest[digest] = _write_snapshot_chunk(store, name, pages, digest)
         chunks.append(by_digest[digest])
     if upload.clock() > deadline:
         raise Unreachable(
@@ -159,10 +162,14 @@ def _read_pages(source: PageSource, first: int, count: int) -> bytes:
     return pages
 
 
-def _write_snapshot_chunk(store: Store, name: SnapshotChunkName, pages: bytes) -> SnapshotChunkRef:
+def _write_snapshot_chunk(
+    store: Store, name: SnapshotChunkName, pages: bytes, digest: bytes
+) -> SnapshotChunkRef:
     frame = compress(pages)
     data = _CHUNK_HEADER_STRUCT.pack(_CHUNK_MAGIC, _CHUNK_FORMAT_VERSION, len(pages), checksum(frame)) + frame
-    ref = SnapshotChunkRef(name.database_id, name.upload_id, name.digest, len(pages) // PAGE_SIZE, len(data))
+    ref = SnapshotChunkRef(
+        name.database_id, name.upload_id, digest, len(pages) // PAGE_SIZE, len(data), name.label
+    )
     store.put(str(name), data)
     if fetch_range(store, str(name), 0, len(data)) != data:
         read_snapshot_chunk(store, ref)  # it says what is wrong

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -23,6 +24,7 @@ from tests.unit.cold_world import (
 )
 
 from raylite.actors.cold.archive import Archive
+from raylite.actors.cold.fork import fork
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
@@ -205,6 +207,37 @@ def test_a_snapshot_writes_only_what_changed_since_the_last(tmp_path: Path) -> N
     assert all(one.size_bytes <= COLD_SNAPSHOT_CHUNK_BYTES + 1000 for one in second.chunks)
     assert restored(archive, big.end, tmp_path / "r") == big.image
     big.close()
+
+
+def test_the_name_of_a_chunk_does_not_depend_on_its_pages() -> None:
+    upload = new_run()
+    first, second = (
+        Archive(MemoryStore(), DATABASE).upload_empty_database_snapshot(upload).chunks[0] for _ in "ab"
+    )
+    assert first.digest == second.digest
+    assert first.name != second.name
+    assert first.digest.hex() not in str(first.name)
+
+
+def test_a_chunk_that_is_named_by_its_digest_is_read_and_forked_but_not_reused(
+    archive: Archive, log: Log, tmp_path: Path
+) -> None:
+    upload(archive, log, [10])
+    first, store = snapshot_at(archive, log, 10), store_of(archive)
+    old = msgspec.structs.replace(
+        first, chunks=tuple(msgspec.structs.replace(one, label=b"") for one in first.chunks)
+    )
+    for one in first.chunks:
+        store.objects[f"databases/{DATABASE}/chunks/{one.upload_id}/{one.digest.hex()}"] = store.objects.pop(
+            str(one.name)
+        )
+    store.change(str(first.snapshot_state.name), old.encode())
+    start = fork(archive, "child", log.position(10), lambda: 0.0).snapshot_state.bookmark
+    assert restored(Archive(store, "child"), start, tmp_path / "fork") == log.entries[9].image
+    upload(archive, log, [11], 10)  # no page changes
+    assert not snapshot_at(archive, log, 11).required_object_names & old.required_object_names
+    for count in (10, 11):
+        assert restored(archive, log.position(count), tmp_path / str(count)) == log.entries[9].image
 
 
 def chunk(image: bytes, offset: int) -> bytes:
