@@ -137,6 +137,10 @@ class Host(ActorService):
         """Return this process's usage after the report `stored`."""
         return self._process_context.usage_outbox.reports(stored)
 
+    async def statement_texts(self, labels: list[str]) -> dict[str, str]:
+        """Return the SQL that this process remembers for these labels in its usage reports."""
+        return self._process_context.usage_outbox.statement_texts(labels)
+
     async def status(self) -> ActorStatus:
         """Return this host actor's status, with the totals and problems of its primaries and replicas."""
         own = ActorStatus(

@@ -109,6 +109,9 @@ class UsageReporter(Protocol):
     async def usage_reports(self, stored: ReportId, /) -> list[UsageReport]:
         """Return the process's usage after the report `stored`."""
 
+    async def statement_texts(self, labels: list[str], /) -> dict[str, str]:
+        """Return the SQL that the process remembers for these labels in its reports."""
+
 
 class RoutingActorMethods(Protocol):
     """The methods of the routing actor that clients call."""

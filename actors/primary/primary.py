@@ -278,6 +278,10 @@ class Primary(ActorService):
         """Return this process's usage after the report `stored`."""
         return self.process_context.usage_outbox.reports(stored)
 
+    async def statement_texts(self, labels: list[str]) -> dict[str, str]:
+        """Return the SQL that this process remembers for these labels in its usage reports."""
+        return self.process_context.usage_outbox.statement_texts(labels)
+
     async def status(self) -> ActorStatus:
         """Return the primary's state and problems."""
         full = (

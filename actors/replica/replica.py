@@ -434,6 +434,10 @@ class Replica(ActorService):
         """Return this process's usage after the report `stored`."""
         return self.process_context.usage_outbox.reports(stored)
 
+    async def statement_texts(self, labels: list[str]) -> dict[str, str]:
+        """Return the SQL that this process remembers for these labels in its usage reports."""
+        return self.process_context.usage_outbox.statement_texts(labels)
+
     async def status(self) -> ActorStatus:
         """Return the replica's state, position, lag and problems."""
         subscription, local = self._log_subscription, self._replica_database

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from hashlib import sha256
 from typing import Any, Final, Literal
 
 import msgspec
@@ -15,6 +16,21 @@ BUCKETS_PER_DOUBLING: Final = 4
 """Histogram bucket n holds the values nearest to 2 ** (n / 4), so a quantile is accurate to about 9 %."""
 QUANTILES: Final = {"P25": 0.25, "P50": 0.5, "P75": 0.75, "P90": 0.9, "P95": 0.95, "P99": 0.99, "P999": 0.999}
 
+_LABEL_PREFIX: Final = "(statement "
+
+
+def statement_label(sql: str) -> str:
+    """Return what stands for a statement of a database in a jurisdiction, in reports and in the catalogue.
+
+    A label is not valid SQL, so no statement can pass for one.
+    """
+    return f"{_LABEL_PREFIX}{sha256(sql.encode()).hexdigest()[:16]})"
+
+
+def is_statement_label(text: str) -> bool:
+    """Return whether a stored statement is a `statement_label`."""
+    return text.startswith(_LABEL_PREFIX)
+
 
 class UsageSample(msgspec.Struct):
     """What one primary or replica used within one hour, since its previous sample.
@@ -26,7 +42,7 @@ class UsageSample(msgspec.Struct):
         ms_histogram, response_bytes_histogram: The number of requests in each bucket.
         first_size, max_size, last_size: A primary's size in bytes, or 0 for a replica.
         resized_us: When the size last changed, as Unix time in microseconds, or 0 if it did not change.
-        statements: The costliest statements, by their SQL without literals.
+        statements: The costliest statements, by their SQL without literals, or by its `statement_label`.
     """
 
     database_id: str

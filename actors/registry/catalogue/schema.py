@@ -98,6 +98,11 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
           source TEXT PRIMARY KEY, number INTEGER NOT NULL, hour INTEGER
         ) STRICT, WITHOUT ROWID""",
     ),
+    # 9: the ids of databases in jurisdictions whose SQL is still stored. The usage collector erases it.
+    (
+        "CREATE TABLE usage_to_erase (id TEXT PRIMARY KEY) STRICT",
+        "INSERT INTO usage_to_erase SELECT DISTINCT id FROM usage_hours WHERE id LIKE '%c01d570e00'",
+    ),
 )
 
 _CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import compress
 from typing import Final
 
 from raylite.actors.ports.actors import UsageReporter
@@ -14,7 +15,7 @@ from raylite.actors.registry.usage import store
 from raylite.actors.registry.usage.queries import build_statement
 from raylite.policies import limits
 from raylite.policies.errors import Error, Overloaded
-from raylite.policies.features.usage import HOUR_SECONDS, ReportId, UsageQuery, UsageRows
+from raylite.policies.features.usage import HOUR_SECONDS, ReportId, UsageQuery, UsageRows, is_statement_label
 from raylite.policies.lru import BoundedStringKeyCache
 
 _REMEMBERED_ACTORS: Final = 10_000
@@ -41,6 +42,8 @@ class UsageCollector:
     async def run(self) -> None:
         """Collect from all actors periodically, and prune once an hour, until cancelled."""
         pruned_hour = 0
+        with suppress(Error):
+            await store.erase_restricted_sql(self._catalogue)
         while True:
             await asyncio.sleep(limits.USAGE_COLLECTION_SECONDS)
             await self.collect()
@@ -48,9 +51,13 @@ class UsageCollector:
                 with suppress(Error):
                     await store.prune(self._catalogue, hour)
                     pruned_hour = hour
+                    await store.erase_restricted_sql(self._catalogue)  # in case the first attempt failed
 
-    async def collect(self, database_ids: Sequence[str] | None = None) -> None:
-        """Collect from all hosts, and from the dedicated actors of these databases, by default of all."""
+    async def collect(self, database_ids: Sequence[str] | None = None) -> list[str]:
+        """Collect from all hosts, and from the dedicated actors of these databases, by default of all.
+
+        Return the actors that responded.
+        """
         awake = self._awake_databases
         entries = (awake.entries_by_name[name] for name in awake.databases_with_own_processes)
         dedicated = [
@@ -59,7 +66,8 @@ class UsageCollector:
             if database_ids is None or entry.database_id in database_ids
             for actor in entry.host_actor_by_primary_or_replica
         ]
-        await asyncio.gather(*map(self._collect_from, (*self._host_names(), *dedicated)))
+        actors = (*self._host_names(), *dedicated)
+        return [*compress(actors, await asyncio.gather(*map(self._collect_from, actors)))]
 
     async def collect_last_reports(self, actor: str) -> None:
         """Collect from an actor that is about to be killed, without delaying that for long."""
@@ -67,15 +75,19 @@ class UsageCollector:
             async with asyncio.timeout(limits.ACTOR_STATUS_TIMEOUT_SECONDS):
                 await self._collect_from(actor)
 
-    async def _collect_from(self, actor: str) -> None:
-        reporter = self._cluster.actor_proxy(
-            UsageReporter, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-        )
+    def _reporter(self, actor: str) -> UsageReporter:
+        return self._cluster.actor_proxy(UsageReporter, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+
+    async def _collect_from(self, actor: str) -> bool:
+        """Store an actor's reports, and return whether it responded."""
+        reports = None
         with suppress(Error):
-            for report in await reporter.usage_reports(self._stored_by_actor.get(actor, ReportId())):
+            reports = await self._reporter(actor).usage_reports(self._stored_by_actor.get(actor, ReportId()))
+            for report in reports:
                 async with self._write_slots:
                     await store.store_report(self._catalogue, report, self._current_hour(), self._clock_us())
                 self._stored_by_actor.put(actor, report.id)
+        return reports is not None
 
     async def read(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
         """Collect the current usage, and run queries that all concern the same databases.
@@ -87,15 +99,38 @@ class UsageCollector:
             if self._reader_count <= _MAX_WAITING_READERS:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(limits.USAGE_READ_SECONDS), self._read_lock:
-                        await self.collect(queries[0].database_ids)
+                        actors = await self.collect(queries[0].database_ids)
                         statements = [build_statement(one, self._current_hour()) for one in queries]
-                        return [
+                        results = [
                             await self._catalogue.run_statements(one, expect_read=True) for one in statements
                         ]
+                        return await self._replace_labels(queries, results, actors)
             advice = "Try again later, or ask for fewer databases or a shorter period."
             raise Overloaded("the registry is too busy to report usage", self._reader_count, advice)
         finally:
             self._reader_count -= 1
+
+    async def _replace_labels(
+        self, queries: Sequence[UsageQuery], results: list[UsageRows], actors: Sequence[str]
+    ) -> list[UsageRows]:
+        """Put the SQL in place of each statement's label that one of `actors` remembers. The registry keeps none."""
+        labels = {
+            sql
+            for query, rows in zip(queries, results, strict=True)
+            if "sql" in query.columns
+            for row in rows
+            if is_statement_label(sql := row[query.columns.index("sql")])
+        }
+        if not labels:
+            return results
+        texts: dict[object, str] = {}
+
+        async def ask(actor: str) -> None:
+            with suppress(Error):
+                texts.update((await self._reporter(actor).statement_texts(sorted(labels))).items())
+
+        await asyncio.gather(*map(ask, actors))
+        return [[tuple(texts.get(value, value) for value in row) for row in rows] for rows in results]
 
     def _current_hour(self) -> int:
         return self._clock_us() // 1_000_000 // HOUR_SECONDS * HOUR_SECONDS

@@ -11,7 +11,14 @@ import msgspec
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError
-from raylite.policies.features.usage import DAY_SECONDS, UsageReport, UsageRows, UsageSample
+from raylite.policies.features.usage import (
+    DAY_SECONDS,
+    UsageReport,
+    UsageRows,
+    UsageSample,
+    is_statement_label,
+    statement_label,
+)
 from raylite.policies.query import Statement
 
 SUMMED_COLUMNS: Final = (
@@ -48,13 +55,17 @@ _MERGE_INTO_DAY: Final = (
 _CLAIM_REPORT: Final = """INSERT INTO usage_sources VALUES (?1, ?2, ?3)
   ON CONFLICT DO UPDATE SET number = iif(?2 > number, ?2, NULL), hour = ?3"""
 """Violates NOT NULL, and so rolls back the transaction, if the report has been stored before."""
-_ADD_STATEMENTS: Final = """INSERT INTO usage_statements
+_MERGE_STATEMENT: Final = """ON CONFLICT DO UPDATE SET runs = runs + excluded.runs, ms = ms + excluded.ms,
+  slowest_ms = max(slowest_ms, excluded.slowest_ms), rows_read = rows_read + excluded.rows_read,
+  rows_written = rows_written + excluded.rows_written, returned = returned + excluded.returned"""
+_ADD_STATEMENTS: Final = f"""INSERT INTO usage_statements
   SELECT ?, ?, ?, ?, key, value ->> 'runs', value ->> 'ms', value ->> 'slowest_ms', value ->> 'rows_read',
     value ->> 'rows_written', value ->> 'returned'
-  FROM json_each(?) WHERE TRUE
-  ON CONFLICT DO UPDATE SET runs = runs + excluded.runs, ms = ms + excluded.ms,
-    slowest_ms = max(slowest_ms, excluded.slowest_ms), rows_read = rows_read + excluded.rows_read,
-    rows_written = rows_written + excluded.rows_written, returned = returned + excluded.returned"""
+  FROM json_each(?) WHERE TRUE {_MERGE_STATEMENT}"""
+_COPY_UNDER_LABELS: Final = f"""WITH texts AS MATERIALIZED (SELECT key, value FROM json_each(?2))
+  INSERT INTO usage_statements
+  SELECT hour, id, region, role, key, runs, ms, slowest_ms, rows_read, rows_written, returned
+  FROM usage_statements JOIN texts ON value = sql WHERE hour = ?1 AND id IN usage_to_erase {_MERGE_STATEMENT}"""
 _OF_SAMPLE: Final = "FROM usage_statements WHERE hour = ?1 AND id = ?2 AND region = ?3 AND role = ?4"
 _TRIM_STATEMENTS: Final = (
     f"DELETE {_OF_SAMPLE} AND sql IN (SELECT sql {_OF_SAMPLE} ORDER BY ms DESC LIMIT -1 OFFSET ?5)"
@@ -127,3 +138,22 @@ async def prune(catalogue: Catalogue, current_hour: int) -> None:
         " AND id NOT IN (SELECT id FROM deleted)",
         oldest * 1_000_000,
     )
+
+
+async def erase_restricted_sql(catalogue: Catalogue) -> None:
+    """Replace the SQL that an earlier release stored for databases in jurisdictions with labels. Safe to repeat."""
+    run = catalogue.run_statement
+    if not await run("SELECT 1 FROM usage_to_erase LIMIT 1"):
+        return
+    restricted = "FROM usage_statements WHERE hour = ?1 AND id IN usage_to_erase"
+    for (hour,) in await run("SELECT DISTINCT hour FROM usage_statements"):
+        rows: UsageRows = await run(f"SELECT DISTINCT sql {restricted}", hour)
+        texts = {statement_label(sql): sql for (sql,) in rows if not is_statement_label(sql)}
+        if texts:
+            params = (hour, to_json(texts))
+            await catalogue.run_statements(
+                Statement(_COPY_UNDER_LABELS, params),
+                Statement(f"DELETE {restricted} AND sql IN (SELECT value FROM json_each(?2))", params),
+            )
+    await run("VACUUM")  # the file's free space still holds the text, and would enter every snapshot
+    await run("DELETE FROM usage_to_erase")

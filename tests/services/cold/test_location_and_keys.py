@@ -14,6 +14,7 @@ import raylite
 from raylite import http
 from raylite.actors.cold import connections
 from raylite.policies.errors import ForeignDirectory, NotAllowed, ParameterError
+from raylite.policies.features.usage import statement_label
 
 MARKER = "a-marker-that-must-not-leak"
 
@@ -94,6 +95,28 @@ def test_a_jurisdiction_keeps_its_own_store_and_a_start_needs_that_store(tmp_pat
             raylite.local(data, settings={"jurisdictions": wrong})
     with raylite.local(data):
         assert not raylite.connect("copy", jurisdiction="eu").verify().problems
+
+
+@pytest.mark.parametrize("placement", ["dedicated", "shared"])
+def test_the_sql_of_a_database_in_a_jurisdiction_is_shown_but_not_stored_outside(tmp_path, placement):
+    settings, sql = {"jurisdictions": f"eu=local@{tmp_path}/eu"}, f"SELECT v FROM t WHERE v = ? -- {MARKER}"
+
+    def insight():
+        return json.loads(cli("insights", "shop", "--sort-by", "runs", "--json").stdout)[0]
+
+    with raylite.local(tmp_path / "data", settings=settings):
+        db = raylite.connect("shop", create=True, jurisdiction="eu", placement=placement)
+        db.execute("CREATE TABLE t (v)")
+        for _ in range(20):
+            db.execute(sql, (1,))
+        assert (insight()["text"], insight()["index"]) == (sql, 'CREATE INDEX "t_v" ON "t" ("v")')
+    assert not files_with_marker(tmp_path)
+    with raylite.local(tmp_path / "data"):
+        assert (insight()["text"], insight()["runs"]) == (statement_label(sql), 20)
+        raylite.connect("shop").execute(sql, (1,))
+        assert (insight()["text"], insight()["runs"]) == (sql, 21)
+        raylite.connect("free", create=True).execute(f"SELECT 1 -- {MARKER}")
+    assert files_with_marker(tmp_path), "the check finds the SQL of an unrestricted database"
 
 
 def test_residency_by_url_and_with_the_option_of_d1(tmp_path):

@@ -1,23 +1,36 @@
 """The bounds of usage, in an actor's memory and in the catalogue."""
 
 import asyncio
+from contextlib import closing
 from itertools import count
 
+import apsw
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
 from raylite.actors.features.usage import meter
 from raylite.actors.features.usage.outbox import UsageOutbox
+from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
 from raylite.actors.registry.usage.queries import build_statement
-from raylite.actors.registry.usage.store import prune, store_report
+from raylite.actors.registry.usage.store import erase_restricted_sql, prune, store_report
 from raylite.policies import limits
-from raylite.policies.features.usage import Junction, ReportId, UsageQuery, UsageReport, UsageSample
+from raylite.policies.errors import NotAllowed
+from raylite.policies.features.usage import (
+    Junction,
+    ReportId,
+    UsageQuery,
+    UsageReport,
+    UsageSample,
+    statement_label,
+)
+from raylite.policies.jurisdictions import Jurisdiction
 from raylite.policies.query import Rows, Statement, StatementMeta
 from raylite.policies.status import StatementTotals
 
 HOUR, DAY = 3600, 86400
 NOW = 100 * DAY + 5 * HOUR
 numbers = count(1)
+IN_EU = "1" * 18 + Jurisdiction("eu", (), "").id_suffix
 
 
 @pytest.fixture
@@ -28,10 +41,10 @@ def catalogue(tmp_path):
     database.engine.close()
 
 
-def store(catalogue, hour, number=None, **ms_by_sql):
+def store(catalogue, hour, number=None, database="id", **ms_by_sql):
     statements = {sql: StatementTotals(1, ms) for sql, ms in ms_by_sql.items()}
     sample = UsageSample(
-        "id", hour, "enam", "primary", requests=1, ms_histogram={4: 1}, statements=statements
+        database, hour, "enam", "primary", requests=1, ms_histogram={4: 1}, statements=statements
     )
     asyncio.run(
         store_report(catalogue, UsageReport(ReportId("source", number or next(numbers)), [sample]), NOW, 0)
@@ -123,3 +136,34 @@ def test_late_report_of_a_former_primary_does_not_replace_the_size(catalogue):
         sample = UsageSample("id", NOW, "enam", "primary", last_size=size, resized_us=resized_us)
         asyncio.run(store_report(catalogue, UsageReport(ReportId(source, 1), [sample]), NOW, 3))
     assert read(catalogue, "hours", "latest_size") == [(4096,)]
+
+
+def test_outbox_reports_only_labels_for_a_database_in_a_jurisdiction():
+    outbox = UsageOutbox()
+    for database in (IN_EU, "id"):
+        run(meter.UsageMeter(outbox, database, "weur", "primary"), f"SELECT 1 AS of_{database}")
+    bound, free = outbox.reports(ReportId())[0].samples
+    text = f"SELECT ? AS of_{IN_EU}"
+    assert ([*bound.statements], [*free.statements]) == ([statement_label(text)], ["SELECT ? AS of_id"])
+    assert outbox.statement_texts([*bound.statements, "unknown"]) == {statement_label(text): text}
+
+
+def test_upgrade_erases_the_stored_text_of_a_jurisdiction_and_keeps_its_figures(tmp_path):
+    database = CatalogueDatabase(tmp_path / "old")
+    catalogue, kept, expired = database.catalogue, "SELECT sécret FROM t", "SELECT sécret " * 500
+    asyncio.run(migrate(catalogue.run_statements, MIGRATIONS[:8]))
+    store(catalogue, NOW, **{"SELECT free": 1})
+    store(catalogue, NOW, database=IN_EU, **{kept: 2})
+    store(catalogue, 0, database=IN_EU, **{expired: 3})
+    asyncio.run(prune(catalogue, NOW))
+    asyncio.run(catalogue.migrate())
+    store(catalogue, NOW, database=IN_EU, **{statement_label(kept): 4})
+    asyncio.run(erase_restricted_sql(catalogue))
+    assert read(catalogue, "statements", "sql", "ms") == [(statement_label(kept), 6), ("SELECT free", 1)]
+    database.refusal = NotAllowed("a second VACUUM", "")
+    asyncio.run(erase_restricted_sql(catalogue))
+    database.engine.close()
+    with closing(apsw.Connection(str(tmp_path / "old"))) as connection:
+        pages = connection.serialize("main")
+    assert b"SELECT free" in pages
+    assert "sécret".encode() not in pages
