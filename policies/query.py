@@ -75,6 +75,8 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
         is_own: Whether raylite wrote the SQL for its own use. See `RayliteGeneratedSql`.
         tables: For RUN, tables whose rows follow those of the SELECT, from the same state. An empty row precedes
             each table. Unlike the parts of a compound SELECT, the tables can have any numbers of columns.
+        switched_pragmas: For DROP and ALTER, the PRAGMAs that have the opposite of their default value while this
+            statement runs: `foreign_keys`, `legacy_alter_table` or both.
     """
 
     sql: str
@@ -84,6 +86,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
     raw_text: bool = False
     is_own: bool = False
     tables: tuple[str, ...] = ()
+    switched_pragmas: tuple[str, ...] = ()
 
 
 class LongPollOptions(msgspec.Struct, frozen=True, array_like=True):
@@ -207,6 +210,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
         cursor: The id with which to fetch the remaining rows from that actor, or "" if there are none.
         next_poll_bookmark: For a long poll, the position of a log entry that the results certainly include. The next
             poll waits for a later entry.
+        has_deferred_violation: Whether the open transaction now violates a deferred foreign key, and so cannot commit.
     """
 
     results: list[Rows]
@@ -217,6 +221,7 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
     wrote: bool
     cursor: str = ""
     next_poll_bookmark: str = ""
+    has_deferred_violation: bool = False
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -226,11 +231,13 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
         error_class_name: The name of the exception's class in `policies.errors`.
         error_arguments: The values from which the client rebuilds the exception.
         bookmark: The position of the newest log entry that the query may have seen, or "".
+        rolled_back_on_conflict: Whether a constraint ended the interactive transaction, as with `OR ROLLBACK`.
     """
 
     error_class_name: str
     error_arguments: tuple[str | int | float, ...]
     bookmark: str = ""
+    rolled_back_on_conflict: bool = False
 
 
 RESEND_AS_WRITE_RESPONSE: Final = Failure("NeedsWriter", ())

@@ -158,6 +158,14 @@ class QueryOutcome(Protocol):
     def cursor_id(self) -> str:
         """The id of the cursor from which the remaining rows can be fetched, or ""."""
 
+    @property
+    def has_deferred_violation(self) -> bool:
+        """Whether the open transaction now violates a deferred foreign key."""
+
+    @property
+    def rolled_back_on_conflict(self) -> bool:
+        """Whether a constraint ended the interactive transaction."""
+
 
 class InProcessReadCounter(Protocol):
     """Counts the queries that a client runs directly on a replica's file, without calling the replica actor."""

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from math import frexp, inf
 from typing import Final, Protocol
 
+import msgspec
+
 from raylite.actors.platform import tracing
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.client import QueryOutcome
@@ -81,7 +83,8 @@ class QueryResponder:
         if self.usage_recorder is not None:
             self.usage_recorder.record_request(query.statements, execution.results, 1000 * seconds)
         if execution.error is not None:
-            return self.build_failure_response(execution.error, str(mark))
+            failure = self.build_failure_response(execution.error, str(mark))
+            return msgspec.structs.replace(failure, rolled_back_on_conflict=execution.rolled_back_on_conflict)
         quorum_seconds = now - ran if execution.wrote and ran is not None else None
         self._record_successful_query(seconds, quorum_seconds)
         if host is not None:
@@ -94,6 +97,7 @@ class QueryResponder:
             self._is_primary,
             execution.wrote,
             execution.cursor_id,
+            has_deferred_violation=execution.has_deferred_violation,
         )
 
     def record_client_side_reads(self, counts: InProcessReadCounts) -> None:

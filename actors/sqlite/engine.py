@@ -69,6 +69,7 @@ from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.sqlite.size import DatabaseSizeTracker
 from raylite.actors.sqlite.size_limit import SizeLimit, is_deletion
 from raylite.actors.sqlite.statement_run import StatementRun, flag_statements_that_changed_db
+from raylite.actors.sqlite.table_rebuilds import TableRebuilds
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.sqlite.undecoded_text import (
     TextDecoder,
@@ -82,6 +83,7 @@ from raylite.actors.sqlite.undecoded_text import (
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
+    ConstraintError,
     Corrupt,
     Error,
     Interrupted,
@@ -170,6 +172,7 @@ class Engine:
         try:
             self.internal_sql_runner = InternalSqlRunner(self.connection, self.authorizer)
             self._point_statement_detector = PointStatementDetector(self.internal_sql_runner)
+            self._table_rebuilds = TableRebuilds(self.connection, self.internal_sql_runner)
             self.query_tracer = QueryTracer(
                 self.connection,
                 self.authorizer,
@@ -347,7 +350,13 @@ class Engine:
         )  # results may be large, so do not retain them
         size = self._size.current_size_bytes()
         execution = ExecutionResult(
-            [one.build_result_rows(size) for one in done], trace.has_query_written, problem
+            [one.build_result_rows(size) for one in done],
+            trace.has_query_written,
+            problem,
+            has_deferred_violation=self.in_transaction and self.has_deferred_foreign_key_violation,
+            rolled_back_on_conflict=bool(
+                query.transaction and not self.in_transaction and isinstance(problem, ConstraintError)
+            ),
         )
         self._commit_notifier.deliver_deferred_commit([execution])
         return execution
@@ -988,6 +997,7 @@ class Engine:
 
     def _run_statements(self, query: Query) -> None:
         """Run the query's statements in the open transaction, or in autocommit mode if there is none."""
+        self._table_rebuilds.start_query()
         if query.dialect is Dialect.D1:
             self.query_tracer.enable_d1_limits_and_metadata(self._d1_metadata_tracker, self._d1_limits)
         if query.mode is Mode.MANY:
@@ -1095,8 +1105,12 @@ class Engine:
         if self._is_read_only:
             self._compile_and_run(statement)
         else:
-            with self.extension_hooks_for_statement(statement.sql):
+            with (
+                self.extension_hooks_for_statement(statement.sql),
+                self._table_rebuilds.settings_for(statement),
+            ):
                 self._compile_and_run(statement)
+            self._table_rebuilds.record_foreign_keys_pragma(self.authorizer.foreign_keys_pragma_value)
 
     def _compile_and_run(self, statement: Statement) -> None:
         sql, params = statement.sql, statement.params

@@ -21,6 +21,8 @@ class ExecutionResult(msgspec.Struct, frozen=True):
         sql_over_time_budget: The SQL of a read that exceeded its time budget. The query must restart on another
             connection.
         cursor_id: The id of the cursor that holds the later rows, if `results` has only the first batch.
+        has_deferred_violation: Whether the open transaction now violates a deferred foreign key.
+        rolled_back_on_conflict: Whether a constraint ended the interactive transaction, as with `OR ROLLBACK`.
     """
 
     results: list[Rows]
@@ -29,6 +31,8 @@ class ExecutionResult(msgspec.Struct, frozen=True):
     needs_writer: bool = False
     sql_over_time_budget: str = ""
     cursor_id: str = ""
+    has_deferred_violation: bool = False
+    rolled_back_on_conflict: bool = False
 
 
 class GroupCommitRolledBack(Exception):

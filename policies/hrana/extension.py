@@ -189,6 +189,7 @@ class QueryResponse(msgspec.Struct, tag="raylite_query", omit_defaults=True):
     cursor: str = ""
     next_poll_bookmark: str = ""
     needs_writer: bool = False
+    has_deferred_violation: bool = False
 
     @classmethod
     def from_answer(cls, answer: Answer) -> QueryResponse:
@@ -196,13 +197,14 @@ class QueryResponse(msgspec.Struct, tag="raylite_query", omit_defaults=True):
         return cls(
             [*map(QueryResult.from_rows, answer.results)], answer.bookmark, answer.served_by, answer.region,
             answer.primary, answer.wrote, answer.cursor, answer.next_poll_bookmark,
+            has_deferred_violation=answer.has_deferred_violation,
         )  # fmt: skip
 
     def to_answer(self) -> Answer:
         """Decode the answer."""
         return Answer(
             [one.to_rows() for one in self.results], self.bookmark, self.served_by, self.region, self.primary,
-            self.wrote, self.cursor, self.next_poll_bookmark,
+            self.wrote, self.cursor, self.next_poll_bookmark, self.has_deferred_violation,
         )  # fmt: skip
 
 

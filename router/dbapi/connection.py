@@ -462,7 +462,7 @@ class Connection:
     def in_transaction(self) -> bool:
         """Whether a transaction is open.
 
-        If `commit` fails because of a constraint violation, the value stays true until you call `rollback`.
+        As in `sqlite3`, the value stays true if `commit` fails because of a deferred foreign key.
         """
         return self._transaction is not None or isinstance(self._last_commit_error, errors.IntegrityError)
 
@@ -562,11 +562,12 @@ class Connection:
     def commit(self) -> None:
         """Commit the open transaction. Do nothing if no transaction is open or `autocommit` is True.
 
-        After a failed commit, `commit` keeps failing until you call `rollback` or run another statement. After an
-        `IntegrityError`, you must call `rollback` before you run another statement.
+        After an `IntegrityError` the transaction stays open, as in `sqlite3`. Correct the rows and commit again, or
+        call `rollback`. After any other error, `commit` keeps failing until you call `rollback` or run another
+        statement.
 
         Raises:
-            IntegrityError: The transaction violated a deferred foreign key and was rolled back.
+            IntegrityError: The transaction violates a deferred foreign key.
             OutcomeUnknown: The transaction may or may not have been committed.
             OperationalError: raylite has already rolled back the transaction, or the previous commit failed.
         """
@@ -792,8 +793,9 @@ class Connection:
         `since` applies only to a rollback. It is the value of `_latest_request_in_transaction` that the
         caller set. If another thread has sent a request since then, the rollback is skipped.
 
-        A failed commit also ends the transaction. If it fails with `IntegrityError`, statements are
-        rejected until the program rolls back, because in `sqlite3` the transaction would still be open.
+        A commit that fails on the server ends the transaction. A gateway before 0.4.0 reports a deferred foreign
+        key only there. Statements are then rejected until the program rolls back, because in `sqlite3` the
+        transaction would still be open.
         """
         if end is not Transaction.rollback:
             with self._commit_lock:
@@ -809,6 +811,7 @@ class Connection:
 
     def _commit_open_transaction(self, end: Callable[[Transaction], object]) -> None:
         with self._transaction_lock:
+            self._check_deferred_constraints()
             transaction = self._take_and_clear_transaction()
         if transaction is None:
             return
@@ -818,6 +821,11 @@ class Connection:
         except BaseException as error:  # includes KeyboardInterrupt
             self._last_commit_error = error
             raise
+
+    def _check_deferred_constraints(self) -> None:
+        if (transaction := self._transaction) is not None:
+            with errors.translate_to_dbapi_errors():
+                transaction._async_transaction.asker.check_deferred_constraints()  # pyright: ignore[reportPrivateUsage]
 
     def _take_and_clear_transaction(self) -> Transaction | None:
         transaction, self._transaction = self._transaction, None
@@ -888,7 +896,9 @@ class Connection:
                 Transaction.rollback
             ) if first == "ROLLBACK" else self._commit_or_raise_earlier_failure()
         elif first in ("SAVEPOINT", "RELEASE", "ROLLBACK"):
-            name = parse_savepoint_name(text.sql)
+            name, names = parse_savepoint_name(text.sql), self._open_savepoint_names
+            if first == "RELEASE" and names[:1] == [name] and name not in names[1:]:
+                self._check_deferred_constraints()  # this RELEASE commits, and a failure must keep the savepoint
             self._run_statements([text], Mode.RUN, first)
             if first == "SAVEPOINT" and (begins or self._open_savepoint_names):
                 self._open_savepoint_names.append(name)

@@ -13,6 +13,7 @@ from typing import Final, NoReturn
 from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.errors import (
+    ConstraintError,
     Error,
     Invalid,
     NotAllowed,
@@ -31,6 +32,7 @@ from raylite.router.query.request import QueryRequest
 from raylite.router.query.write import RevocableWritePermit
 
 _TRANSACTION_ID_BYTES: Final = 16
+_SQLITE_CONSTRAINT_FOREIGNKEY: Final = 787
 
 
 class TransactionExecutor:
@@ -40,13 +42,15 @@ class TransactionExecutor:
     the session's later reads are never older than the transaction's.
 
     Attributes:
+        was_rolled_back_on_conflict: Whether a statement has ended the transaction, as with `OR ROLLBACK`.
         _abort_error: The error for later queries, once the transaction can no longer commit.
         _has_applied_writes: Whether COMMIT has applied any write, or None while that is unknown.
         _has_unconfirmed_results: Whether the caller has speculative results, and does not yet know if they were lost.
     """
 
     _has_applied_writes: bool | None = False
-    _has_unconfirmed_results = False
+    _has_unconfirmed_results = _has_deferred_violation = False
+    was_rolled_back_on_conflict = False
     _first_request: QueryRequest | None = None
 
     def __init__(self, session: SessionAsker, *, speculative: bool = False) -> None:
@@ -113,6 +117,14 @@ class TransactionExecutor:
         if not self.has_ended and not self._is_commit_sent:
             self._send_rollback()
             self._abort_error = TransactionLost(self.router.name, reason)
+
+    def check_deferred_constraints(self) -> None:
+        """Raise the `ConstraintError` with which `commit` would fail, but keep the transaction open as SQLite does.
+
+        This sends nothing, because the response to each statement says whether a violation remains.
+        """
+        if self._has_deferred_violation and self._abort_error is None:
+            raise ConstraintError("FOREIGN KEY constraint failed", _SQLITE_CONSTRAINT_FOREIGNKEY)
 
     async def commit(self, seconds: float | None) -> None:
         """Commit the transaction, which is then over even if the commit fails. An empty transaction sends nothing."""
@@ -195,6 +207,10 @@ class TransactionExecutor:
 
     def _record_response(self, response: Answer | Failure) -> None:
         self._session.advance_bookmark(response.bookmark)
+        if isinstance(response, Answer):  # a failed statement is undone, with its violations
+            self._has_deferred_violation = response.has_deferred_violation
+        elif response.rolled_back_on_conflict:
+            self.was_rolled_back_on_conflict, self._has_deferred_violation = True, False
         if response.bookmark:  # an error has one only if it has waited for the quorum
             self._has_unconfirmed_results = self._is_speculative and isinstance(response, Answer)
 

@@ -47,7 +47,7 @@ async def run_steps(
     succeeded: dict[int, bool] = {}
     next_index = 0
     for index, step in enumerate(steps):
-        if index < next_index or not _holds(step.condition, succeeded, stream.is_autocommit):
+        if index < next_index or not _holds(step.condition, succeeded, stream.report_autocommit):
             continue
         if index:
             await asyncio.sleep(0)  # steps that need no server must not hold up other clients
@@ -116,7 +116,7 @@ def _plan_transaction(
         control, keyword = parse_control(statement.sql), statement_type_keyword(statement.sql)
         if control in _BEGINS:
             break
-        if not _holds(steps[index].condition, assumed, is_autocommit=False):
+        if not _holds(steps[index].condition, assumed, is_autocommit=lambda: False):
             continue
         if control is Control.COMMIT and 0 < len(statements) <= limits.BATCH_STATEMENTS:
             return statements, index
@@ -130,7 +130,9 @@ def _plan_transaction(
     return None
 
 
-def _holds(condition: Condition | None, succeeded: Mapping[int, bool], is_autocommit: bool) -> bool:
+def _holds(
+    condition: Condition | None, succeeded: Mapping[int, bool], is_autocommit: Callable[[], bool]
+) -> bool:
     if condition is None:
         return True
     match condition.type:
@@ -143,7 +145,7 @@ def _holds(condition: Condition | None, succeeded: Mapping[int, bool], is_autoco
         case "or":
             return any(_holds(one, succeeded, is_autocommit) for one in condition.conds)
         case "is_autocommit":
-            return is_autocommit
+            return is_autocommit()
 
 
 def _validate_condition(condition: Condition | None, index: int, depth: int = 0) -> None:

@@ -91,7 +91,7 @@ async def respond(stream: Stream, request: m.StreamRequest, budget: ResponseBudg
         case m.CloseSql(sql_id):
             stream.close_sql(sql_id)
         case m.GetAutocommit():
-            response["is_autocommit"] = stream.is_autocommit
+            response["is_autocommit"] = stream.report_autocommit()
         case m.Close():
             stream.close()
     return response

@@ -34,6 +34,7 @@ from raylite.router.hrana.responses import (
 from raylite.router.hrana.stream import Stream
 from raylite.router.http.event_stream import OpenEventStreams
 from raylite.router.http.gate import release_request_slot
+from raylite.router.http.leftover_pragmas import LeftoverPragmas, Owner, SchemaPragmas
 from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query, identify
 from raylite.router.http.queries import BOOKMARK_HEADER
 from raylite.router.http.reading import (
@@ -72,6 +73,7 @@ class HranaRoutes:
     def __init__(self, databases: DatabaseFinder, authorizer: Authorizer) -> None:
         self._databases, self._authorizer = databases, authorizer
         self._streams, self._long_polls = StreamTable(), OpenEventStreams(lambda: False)
+        self._leftover_pragmas = LeftoverPragmas()
 
     def routes(self) -> list[Route]:
         """Return the routes, the busiest first."""
@@ -118,11 +120,12 @@ class HranaRoutes:
 
     async def _open_stream(self, access: Forwarder, baton: str | None) -> OpenStream:
         request, who = access.request, await identify(self._authorizer, access.request)
-        owner = bearer_token(request), who, access.target.database_id, access.may_write
+        owner = Owner(access.target.database_id, (bearer_token(request), who), access.may_write)
         if baton is not None:
             return self._streams.redeem(baton, owner)
         constraint = request.headers.get(BOOKMARK_HEADER) or FIRST_PRIMARY
-        stream = Stream(access.target, constraint, may_write=access.may_write)
+        pragmas = SchemaPragmas(self._leftover_pragmas, owner)
+        stream = Stream(access.target, constraint, pragmas, may_write=access.may_write)
         return self._streams.add(stream, client_key_for_limits(request.scope), owner)
 
     async def _run_pipeline(self, access: Forwarder, body: _PipelineBody) -> Response:
@@ -181,6 +184,7 @@ async def _run_requests(stream: Stream, requests: Sequence[StreamRequest]) -> li
         if len(results) > 1:
             await asyncio.sleep(0)  # requests that need no server must not hold up other clients
         try:
+            stream.before_request(request, requests)
             results.append({"type": "ok", "response": await respond(stream, request, budget)})
         except Error as error:
             results.append({"type": "error", "error": budget.encode(encode_error(error))})

@@ -12,8 +12,22 @@ import apsw
 import msgspec
 
 from raylite.policies import limits
-from raylite.policies.errors import LimitExceeded, ParameterError, StatementError, TransactionLost
-from raylite.policies.hrana.messages import SqlText, Stmt
+from raylite.policies.errors import (
+    ConstraintError,
+    LimitExceeded,
+    ParameterError,
+    StatementError,
+    TransactionLost,
+)
+from raylite.policies.hrana.messages import (
+    Batch,
+    Close,
+    GetAutocommit,
+    RunBatch,
+    SqlText,
+    Stmt,
+    StreamRequest,
+)
 from raylite.policies.hrana.values import decode_values
 from raylite.policies.query import Answer, Mode, Query, Rows, Statement, Value
 from raylite.policies.session import initial_session_state
@@ -24,6 +38,7 @@ from raylite.router.execution.parameters import build_validated_statement
 from raylite.router.execution.results import response_or_raise
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.execution.transactions import TransactionExecutor
+from raylite.router.http.leftover_pragmas import SchemaPragmas
 from raylite.router.http.ports import TargetDatabase
 
 
@@ -83,6 +98,13 @@ class _PrimaryTransaction:
         self._executor, self._is_read_only = TransactionExecutor(session), read_only
         self._unsent_pragmas = tuple(map(Statement, pragmas.changed_pragma_sql_by_name.values()))
 
+    @property
+    def was_rolled_back_on_conflict(self) -> bool:
+        return self._executor.was_rolled_back_on_conflict
+
+    def check_deferred_constraints(self) -> None:
+        self._executor.check_deferred_constraints()
+
     async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
         if self._is_read_only and any(
             statement_type_keyword(one.sql) not in _READ_ONLY_TRANSACTION_KEYWORDS for one in statements
@@ -110,8 +132,13 @@ class _OptimisticReadTransaction:
     A read sees at least the session's bookmark, and at most that of its response. If both are equal, it saw that state.
     """
 
+    was_rolled_back_on_conflict = False
+
     def __init__(self, session: SessionAsker) -> None:
         self._session, self._bookmark = session, ""
+
+    def check_deferred_constraints(self) -> None:
+        """Do nothing, because the transaction cannot write."""
 
     async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
         if not self._bookmark:
@@ -136,10 +163,13 @@ class Stream:
     """The state of one stream. It serves one request at a time.
 
     A lost transaction stays open, and fails every statement until COMMIT or ROLLBACK. Otherwise a client that missed
-    the error would commit its remaining statements one by one.
+    the error would commit its remaining statements one by one. If SQLite itself has rolled back, as with
+    `OR ROLLBACK`, the transaction also ends when the client asks whether it is open, or begins another.
     """
 
-    def __init__(self, target: TargetDatabase, constraint: str, *, may_write: bool) -> None:
+    def __init__(
+        self, target: TargetDatabase, constraint: str, schema_pragmas: SchemaPragmas, *, may_write: bool
+    ) -> None:
         self.session = SessionAsker(
             target.router,
             target.database_id,
@@ -148,7 +178,9 @@ class Stream:
             only_reads=not may_write,
         )
         self.is_closed = False
+        self._commit_error: ConstraintError | None = None
         self._may_write, self._pragmas = may_write, PragmaSettings()
+        self._schema_pragmas = schema_pragmas
         self._transaction: _PrimaryTransaction | _OptimisticReadTransaction | None = None
         self._stored_sql: dict[int, str] = {}
 
@@ -157,17 +189,44 @@ class Stream:
         """Whether no transaction is open."""
         return self._transaction is None
 
+    @property
+    def stored_characters(self) -> int:
+        """The total length of the stored SQL."""
+        return sum(map(len, self._stored_sql.values()))
+
+    def report_autocommit(self) -> bool:
+        """Return `is_autocommit` for the client, which thereby learns of a rollback by SQLite."""
+        if self._transaction is not None and self._transaction.was_rolled_back_on_conflict:
+            self._roll_back()
+        return self.is_autocommit
+
+    def before_request(self, request: StreamRequest, pipeline: Sequence[StreamRequest]) -> None:
+        """Prepare for a driver that closes the stream, but continues its connection on a new one.
+
+        libSQL's Rust core, which the Python driver uses, sends COMMIT, `get_autocommit` and `close` together. After a
+        failed COMMIT, its further statements would commit alone. So `close` fails with the same error, and the driver
+        then keeps the stream. That would hide a script's transaction from the driver, so that one ends instead.
+        """
+        match pipeline, request:
+            case [RunBatch(Batch([_])), GetAutocommit(), Close()], Close() if self._commit_error:
+                raise self._commit_error.with_traceback(None)
+            case [RunBatch(Batch([_, _, *_])), GetAutocommit(), Close()], GetAutocommit() if (
+                self._commit_error
+            ):
+                self._roll_back()
+            case _, Close():  # a stream that expires leaves no settings
+                self._schema_pragmas.close()
+
     def close(self) -> None:
         """End the stream, and roll back its transaction."""
-        transaction, self._transaction, self.is_closed = self._transaction, None, True
-        if transaction is not None:
-            transaction.roll_back()
+        self.is_closed = True
+        self._roll_back()
 
     def store_sql(self, sql_id: int, sql: str) -> None:
         """Keep SQL under an unused id."""
         if sql_id in self._stored_sql:
             raise ParameterError(f"the sql_id {sql_id} is already in use")
-        size = len(sql) + sum(map(len, self._stored_sql.values()))
+        size = len(sql) + self.stored_characters
         for used, limit, unit in (
             (len(self._stored_sql) + 1, limits.HRANA_STORED_STATEMENTS, "statements"),
             (size, limits.HRANA_STORED_CHARACTERS, "characters"),
@@ -201,9 +260,11 @@ class Stream:
 
     async def execute(self, statement: Statement) -> Executed:
         """Run one statement, which may begin or end a transaction."""
+        self._commit_error = None
         if control := parse_control(statement.sql):
             await self._control_transaction(control)
             return NO_ROWS
+        self._schema_pragmas.record(statement.sql)
         if rows := self._run_pragma(statement.sql, self._pragmas):
             return Executed(rows)
         answer = await self.run(Mode.RUN, (statement,))
@@ -221,6 +282,7 @@ class Stream:
 
     async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
         """Run statements atomically, in the open transaction if there is one."""
+        statements = tuple(map(self._schema_pragmas.apply, statements))
         if self._transaction is not None:
             return await self._transaction.run(mode, statements)
         if not self._needs_pragmas(statements):
@@ -247,7 +309,7 @@ class Stream:
 
     async def _control_transaction(self, control: Control) -> None:
         if control in (Control.BEGIN, Control.BEGIN_READ_ONLY):
-            if self._transaction is not None:
+            if not self.report_autocommit():
                 raise StatementError("cannot start a transaction within a transaction")
             self._transaction = (
                 _PrimaryTransaction(self.session, self._pragmas, read_only=control is Control.BEGIN_READ_ONLY)
@@ -255,13 +317,25 @@ class Stream:
                 else _OptimisticReadTransaction(self.session)
             )
             return
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
         if transaction is None:
             raise StatementError(f"cannot {control.name.lower()} - no transaction is active")
+        if control is Control.ROLLBACK:
+            self._roll_back()
+            return
+        try:
+            transaction.check_deferred_constraints()
+        except ConstraintError as error:
+            self._commit_error = error
+            raise
+        self._transaction = None
         self._pragmas.on_transaction_end()
-        if control is Control.COMMIT:
-            await transaction.commit()
-        else:
+        await transaction.commit()
+
+    def _roll_back(self) -> None:
+        transaction, self._transaction = self._transaction, None
+        self._pragmas.on_transaction_end()
+        if transaction is not None:
             transaction.roll_back()
 
 

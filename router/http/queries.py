@@ -16,6 +16,7 @@ from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, error_response, success_response
 from raylite.router.http.error_text import InvalidQueryRequest, query_error_text
 from raylite.router.http.guard import AccessRule
+from raylite.router.http.leftover_pragmas import LeftoverPragmas, Owner
 from raylite.router.http.models import (
     AccountIdParameter,
     Batch,
@@ -24,8 +25,9 @@ from raylite.router.http.models import (
     RawResult,
     Sql,
 )
-from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query
+from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query, identify
 from raylite.router.http.reading import (
+    bearer_token,
     cancel_on_disconnect,
     normalize_database_name_or_id,
     run_in_thread_if_large,
@@ -56,6 +58,7 @@ class QueryRoutes:
 
     def __init__(self, databases: DatabaseFinder, authorizer: Authorizer) -> None:
         self._database_finder, self._authorizer = databases, authorizer
+        self._leftover_pragmas = LeftoverPragmas()
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `query` and `raw` endpoints."""
@@ -105,6 +108,10 @@ class QueryRoutes:
         groups = await run_in_thread_if_large(
             partial(_split_into_single_statements, sent), sum(len(one.sql) for one in sent)
         )
+        who = await identify(self._authorizer, request)
+        owner = Owner(target.database_id, (bearer_token(request), who), may_write)
+        statements = self._leftover_pragmas.carry(owner, tuple([one.statements[0] for one in groups]))
+        groups = [StatementGroup((one,)) for one in statements]
         request_session = HttpRequestDatabaseSession(target, session, may_write=may_write)
         try:
             asked = await cancel_on_disconnect(request, request_session.run(groups))

@@ -99,7 +99,7 @@ class FunctionCallJob(WriteJob):
             return failure
         returned = FunctionCallOutput.from_rows(execution.results[0])
         return FunctionCallFailure(
-            failure.error_class_name, failure.error_arguments, failure.bookmark, returned
+            failure.error_class_name, failure.error_arguments, failure.bookmark, output=returned
         )
 
 

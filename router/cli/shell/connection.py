@@ -8,7 +8,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Final, cast
 
 from raylite.actors.platform.machine import boottime
-from raylite.policies.errors import ConstraintError, Error, StatementError, TransactionLost
+from raylite.policies.errors import Error, StatementError, TransactionLost
 from raylite.policies.query import Answer, RayliteGeneratedSql, Value, error_from_failure
 from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.policies.sql.tokens import statement_type_keyword
@@ -128,12 +128,6 @@ class ShellConnection:
             cause = error.__cause__ if isinstance(error.__cause__, Error) else StatementError(error.message)
             if isinstance(cause, TransactionLost):
                 self.transaction_lost_error = cause
-            elif (
-                isinstance(cause, ConstraintError) and keyword in _COMMIT_KEYWORDS
-            ):  # SQLite would keep it open
-                self.transaction_lost_error = TransactionLost(
-                    self.database.name, "the commit violated a deferred constraint"
-                )
             raise cause from None
         finally:
             self._update_transaction_state()

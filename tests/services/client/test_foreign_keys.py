@@ -6,7 +6,7 @@ import apsw
 import pytest
 
 from raylite import dbapi
-from raylite.policies.errors import ConstraintError, NotAllowed
+from raylite.policies.errors import ConstraintError, NotAllowed, StatementError
 from raylite.policies.sql.splitting import split_sql_statements
 from raylite.router.execution.background import background
 from raylite.router.migrations import migrations
@@ -188,6 +188,38 @@ def test_off_in_the_middle_of_a_transaction_is_refused(database, run, path):
     script = DELETE + OFF + REBUILD
     with pytest.raises(NotAllowed, match="foreign_keys=OFF"):
         run(path, script)
+    assert orders(database) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("script", "kept"),
+    [
+        (OFF + REBUILD + ON, [1, 2, 3]),
+        (DEFER + OFF + REBUILD + ON + UNDEFER, [1, 2, 3]),
+        (OFF + REBUILD + DELETE, [2, 3]),
+        (OFF + ON + REBUILD, []),
+        (OFF + ON + REBUILD.replace("new_users", "__new_users"), [1, 2, 3]),
+    ],
+)
+def test_off_in_a_batch_applies_only_to_dropped_tables(database, script, kept):
+    database.exec(SHOP)
+    database.batch(split_sql_statements(script))
+    assert orders(database) == kept
+
+
+def test_off_in_a_batch_ends_with_it(database):
+    database.exec(SHOP)
+    for failing in (ORPHAN, "DROP TABLE missing", "DROP TABLE users; DROP TABLE users"):
+        with pytest.raises(StatementError):
+            database.batch(split_sql_statements(OFF + failing))
+    database.execute("DROP TABLE users")
+    assert orders(database) == []
+
+
+@pytest.mark.parametrize("drop", ["`users`;", 'IF EXISTS main."USERS" -- why', "[users] ; ;"])
+def test_drizzle_copy_keeps_child_rows_without_the_pragma(database, drop):
+    database.exec(SHOP + "CREATE TABLE __new_users (id INTEGER PRIMARY KEY)")
+    database.execute(f"/* rebuild */ drop table {drop}")
     assert orders(database) == [1, 2, 3]
 
 

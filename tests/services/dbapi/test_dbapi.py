@@ -24,6 +24,7 @@ from raylite.policies.query import Mode, Statement
 from raylite.router.client.sync import Database
 from raylite.router.dbapi.errors import to_dbapi_error
 from raylite.router.execution.background import background
+from raylite.router.execution.transactions import TransactionExecutor
 
 
 @pytest.fixture
@@ -383,8 +384,45 @@ def test_a_transaction_that_is_lost_stays_so_until_the_program_ends_it(connectio
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
 
 
-def test_after_a_commit_that_failed_none_succeeds_before_a_rollback(connection: dbapi.Connection) -> None:
-    """The second one said that all was well, and kept half of the work."""
+@pytest.mark.parametrize(
+    "script",
+    [
+        "BEGIN; ORPHAN; COMMIT; COMMIT; PARENT; COMMIT",
+        "BEGIN; ORPHAN; COMMIT; PARENT; ROLLBACK",
+        "BEGIN; SAVEPOINT a; ORPHAN; COMMIT; ROLLBACK TO a; PARENT; COMMIT",
+        "SAVEPOINT a; ORPHAN; RELEASE a; ROLLBACK TO a; PARENT; RELEASE a",
+        "SAVEPOINT a; SAVEPOINT a; ORPHAN; RELEASE a; RELEASE a; PARENT; RELEASE a",
+        "BEGIN; ORPHAN; INSERT INTO t VALUES (7, 1), (7, 2); COMMIT; PARENT; END",
+    ],
+)
+def test_failed_commit_keeps_the_transaction_as_in_sqlite3(database: Database, script: str) -> None:
+    def run(connection: Any) -> list[object]:
+        connection.executescript(
+            "PRAGMA foreign_keys=ON; CREATE TABLE t (a INTEGER PRIMARY KEY, b);"
+            "CREATE TABLE child (a REFERENCES t DEFERRABLE INITIALLY DEFERRED)"
+        )
+        named = {"ORPHAN": "INSERT INTO child VALUES (7)", "PARENT": "INSERT INTO t VALUES (7, 1)"}
+        outcomes: list[object] = []
+        for sql in [*script.split("; "), "SELECT * FROM t", "SELECT * FROM child"]:
+            try:
+                outcomes.append(connection.execute(named.get(sql, sql)).fetchall())
+            except (sqlite3.Error, dbapi.Error) as error:
+                outcomes.append((type(error).__name__, getattr(error, "sqlite_errorcode")))  # noqa: B009
+            outcomes.append(connection.in_transaction)
+        return outcomes
+
+    with (
+        closing(dbapi.connect(database, isolation_level=None)) as ours,
+        closing(sqlite3.connect(":memory:", isolation_level=None)) as plain,
+    ):
+        assert run(ours) == run(plain)
+
+
+def test_commit_that_only_the_server_rejects_needs_a_rollback(
+    connection: dbapi.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A gateway before 0.4.0 reports no violation in advance."""
+    monkeypatch.setattr(TransactionExecutor, "check_deferred_constraints", lambda _: None)
     connection.execute("CREATE TABLE child (a REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
     connection.execute("INSERT INTO child VALUES (7)")
     with pytest.raises(dbapi.IntegrityError):

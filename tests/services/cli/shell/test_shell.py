@@ -291,11 +291,16 @@ def test_statements_after_an_idle_transaction_is_lost_are_not_committed(shop, sh
     assert values(shop) == [4]
 
 
-@pytest.mark.parametrize(
-    "sql", ["INSERT OR ROLLBACK INTO t VALUES (1);", "INSERT INTO items VALUES (9); COMMIT;"]
-)
-def test_error_that_ends_the_transaction_says_so(shop, shell, capsys, sql):
-    shell.run_typed_input(f"BEGIN; INSERT INTO t VALUES (1); {sql}")
+def test_failed_commit_keeps_the_transaction(shop, shell, capsys):
+    shell.run_typed_input("BEGIN; INSERT INTO t VALUES (1); INSERT INTO items VALUES (9); COMMIT;")
+    assert "FOREIGN KEY constraint failed" in capsys.readouterr().err
+    assert shell.connection.transaction_state is TransactionState.OPEN
+    shell.run_typed_input("DELETE FROM items; COMMIT;")
+    assert values(shop) == [1]
+
+
+def test_error_that_ends_the_transaction_says_so(shop, shell, capsys):
+    shell.run_typed_input("BEGIN; INSERT INTO t VALUES (1); INSERT OR ROLLBACK INTO t VALUES (1);")
     assert "The transaction was rolled back" in capsys.readouterr().err
     assert shell.connection.transaction_state is TransactionState.LOST
     shell.run_typed_input("ROLLBACK; INSERT INTO t VALUES (2);")
