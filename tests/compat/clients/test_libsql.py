@@ -5,7 +5,7 @@ from itertools import count
 import libsql
 import pytest
 import turso_serverless
-from tests.compat.clients.conftest import node
+from tests.compat.clients.conftest import HERE, MODULES, node
 
 import raylite
 
@@ -21,6 +21,58 @@ def database(gateways):
 def test_typescript_client_with_drizzle(gateways, database):
     node("libsql.mjs", URL=database.url, TOKEN=gateways.token)
     assert database.execute("SELECT * FROM t").rows == ROWS
+
+
+def test_drizzle_kit_push_keeps_child_rows(gateways, database):
+    def push(default):
+        url = f"{database.url}/?authToken={gateways.token}"
+        options = "--dialect", "sqlite", "--schema", HERE / "pushed_schema.mjs", "--url", url
+        assert "Changes applied" in node(MODULES / "drizzle-kit/bin.cjs", "push", *options, DEFAULT=default)
+
+    push("old")
+    database.exec(
+        "INSERT INTO team (id) VALUES (1); INSERT INTO member (id, team, boss) VALUES (1, 1, NULL), (2, 1, 1);"
+        "INSERT INTO desk VALUES (1, 1)"
+    )
+    push("new")
+    assert database.execute("SELECT * FROM member").rows == [(1, 1, None, "old"), (2, 1, 1, "old")]
+    assert database.execute("SELECT * FROM desk").rows == [(1, 1)]
+    assert database.execute("INSERT INTO team (id) VALUES (2) RETURNING name").rows == [("new",)]
+
+
+@pytest.mark.parametrize("driver", [libsql, turso_serverless])
+def test_python_driver_rebuilds_and_recovers_as_on_a_file(gateways, database, driver):
+    database.exec(
+        "CREATE TABLE team (id INTEGER PRIMARY KEY); INSERT INTO team VALUES (1);"
+        "CREATE TABLE member (team REFERENCES team ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED);"
+        "INSERT INTO member VALUES (1)"
+    )
+    connection = driver.connect(database.url, auth_token=gateways.token)
+    for sql in (
+        "PRAGMA foreign_keys=OFF",
+        "CREATE TABLE next (id INTEGER PRIMARY KEY)",
+        "INSERT INTO next SELECT * FROM team",
+        "DROP TABLE team",
+        "ALTER TABLE next RENAME TO team",
+    ):
+        connection.execute(sql)
+    connection.commit()
+    connection.execute("PRAGMA foreign_keys=ON")
+
+    connection.execute("INSERT INTO member VALUES (2)")
+    with pytest.raises(Exception, match="FOREIGN KEY constraint failed"):
+        connection.commit()
+    connection.execute("INSERT INTO team VALUES (2)")
+    connection.commit()
+    assert database.execute("SELECT * FROM member").rows == [(1,), (2,)]
+
+    with pytest.raises(Exception, match="UNIQUE constraint failed"):
+        connection.execute("INSERT OR ROLLBACK INTO team VALUES (1)")
+    assert not connection.in_transaction
+    connection.execute("INSERT INTO team VALUES (3)")
+    connection.rollback()
+    assert database.execute("SELECT * FROM team").rows == [(1,), (2,)]
+    connection.close()
 
 
 @pytest.mark.parametrize("slash", ["", "/"])

@@ -96,6 +96,24 @@ def test_databases_are_made_listed_shown_and_deleted(wrangler: Wrangler) -> None
     assert "library" in wrangler.run("info", "library", fails=True)
 
 
+def test_migration_that_rebuilds_a_table_keeps_child_rows(wrangler: Wrangler) -> None:
+    wrangler.run("create", "teams")
+    binding = {"binding": "DB", "database_name": "teams"}
+    binding["database_id"] = wrangler.told(Named, "info", "teams").uuid
+    (wrangler.folder / "wrangler.json").write_text(json.dumps({"name": "teams", "d1_databases": [binding]}))
+    (migrations := wrangler.folder / "migrations").mkdir()
+    (migrations / "0001_create.sql").write_text(
+        "CREATE TABLE team (id INTEGER PRIMARY KEY); CREATE TABLE member (team REFERENCES team ON DELETE CASCADE);"
+        "INSERT INTO team VALUES (1); INSERT INTO member VALUES (1);"
+    )
+    (migrations / "0002_rebuild.sql").write_text(
+        "PRAGMA foreign_keys=OFF; CREATE TABLE next (id INTEGER PRIMARY KEY, name);"
+        "INSERT INTO next SELECT id, 'a' FROM team; DROP TABLE team; ALTER TABLE next RENAME TO team;"
+    )
+    wrangler.run("migrations", "apply", "teams", "--remote")
+    assert wrangler.query("teams", "SELECT name FROM member JOIN team ON team = id") == [{"name": "a"}]
+
+
 def test_sql_is_executed_exported_and_taken_back(wrangler: Wrangler) -> None:
     wrangler.run("create", "notes")
     script = wrangler.folder / "notes.sql"
