@@ -76,6 +76,12 @@ class Server:
             name: one.value for name, one in s3_backends[account][partition].get_bucket(bucket).keys.items()
         }
 
+    @staticmethod
+    def empty_bucket(bucket: str) -> None:
+        """Delete a bucket's objects, past HTTP."""
+        account, partition = _OWNER
+        s3_backends[account][partition].get_bucket(bucket).keys.clear()
+
     def fill(self, names: Iterable[str]) -> None:
         """Puts empty objects into the bucket that was opened last, past HTTP."""
         account, partition = _OWNER

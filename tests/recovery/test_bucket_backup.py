@@ -1,0 +1,98 @@
+"""A backup to a bucket and a restore from it, by the manual's commands, through the installed `raylite` command."""
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.services.cold.test_location_and_keys import MARKER, files_with_marker
+from tests.unit.s3_server import Server
+
+MANUAL = Path(__file__).parents[2] / "docs"
+
+
+def manual(page, start):
+    """Return the arguments of the page's first command that begins with `start`."""
+    return shlex.split(
+        re.search(rf"^raylite ({start}.*)", (MANUAL / page).read_text(), re.M)[1], comments=True
+    )
+
+
+def raylite(*arguments, status=0):
+    command = [Path(sys.executable).with_name("raylite"), *arguments, "--json"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=150, check=False)
+    assert done.returncode == status, done.stderr
+    return done.stdout + done.stderr if status else json.loads(done.stdout)
+
+
+@pytest.fixture
+def servers(tmp_path, monkeypatch):
+    """Yield the default server, and one in another region that only the profile `eu` can use."""
+    for name in [name for name in os.environ if name.startswith(("AWS_", "RAYLITE_COLD_KEY"))]:
+        monkeypatch.delenv(name)
+    with Server("us-east-1", "test") as home, Server("eu-west-1", "european") as abroad:
+        home.open(monkeypatch)
+        (config := tmp_path / "aws").write_text(
+            "[profile eu]\naws_access_key_id = european\naws_secret_access_key = x\n"
+        )
+        for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"):
+            monkeypatch.setenv(name, str(config))
+        monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        yield home, abroad
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
+def test_backup_to_a_bucket_and_restore(servers, is_encrypted, tmp_path, monkeypatch):
+    (home, abroad), buckets = servers, ("bucket", "other-bucket", "eu-bucket", "eu-backups")
+    for bucket in buckets:
+        home.make_bucket(bucket)
+        home.empty_bucket(bucket)
+    key = tmp_path / "cold.key"
+    key.write_text(raylite("cold", "new-key")["key"])
+    if is_encrypted:
+        monkeypatch.setenv("RAYLITE_COLD_KEY_FILE", str(key))
+    elsewhere = f"&endpoint={abroad.endpoint}&profile=eu"
+    *_, jurisdiction = manual("reference/data-location.md", "up --jurisdiction")
+    *eu_backup, eu_location = manual("reference/data-location.md", "backup")
+    restore = manual("operations/recovery.md", "restore")
+
+    monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "original"))
+    try:
+        raylite(*manual("operations/recovery.md", "up --cold"), "--jurisdiction", jurisdiction + elsewhere)
+        raylite("create", "patients", "--jurisdiction", "eu")
+        for name in ("shop", "patients"):
+            raylite("execute", name, "--command", f"CREATE TABLE t AS SELECT '{MARKER}' AS v")
+        results = raylite(*manual("operations/recovery.md", "backup")) + raylite(
+            *eu_backup, eu_location + elsewhere
+        )
+        assert {one["name"]: one["problem"] for one in results} == {
+            "_registry": "",
+            "shop": "",
+            "patients": "",
+        }
+    finally:
+        raylite("down")
+    for bucket in buckets:
+        (tmp_path / bucket).mkdir()
+        (tmp_path / bucket / "objects").write_bytes(b"".join(home.objects(bucket).values()))
+        assert bool(files_with_marker(tmp_path / bucket)) != is_encrypted
+    for bucket in ("bucket", "eu-bucket"):
+        home.empty_bucket(bucket)
+
+    monkeypatch.setenv("RAYLITE_DATA", str(tmp_path / "restored"))
+    restore += ["--jurisdiction", jurisdiction + elsewhere]
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("RAYLITE_COLD_KEY_FILE", "" if is_encrypted else str(key))
+            assert ("without its key" if is_encrypted else "unencrypted") in raylite(*restore, status=3)
+            patch.delenv("RAYLITE_COLD_KEY_FILE")
+            raylite("cold", "copy", eu_location + elsewhere, jurisdiction.partition("@")[2] + elsewhere)
+        raylite(*restore)
+        for name in ("shop", "patients"):
+            assert raylite("execute", name, "--command", "SELECT v FROM t")[0]["results"] == [{"v": MARKER}]
+    finally:
+        raylite("down")
