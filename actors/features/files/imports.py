@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import ExitStack
 
 from raylite.actors.features.files.load import apply_uploaded_file
 from raylite.actors.features.files.load_state import FileLoadState
@@ -317,22 +316,28 @@ class PrimaryImportExportHandler:
 
 
 class _SnapshotJob(InternalWriteJob):
-    """A job in the write queue that opens a snapshot of the database between two writes.
+    """A job in the write queue that opens a snapshot of the database between two writes."""
 
-    The exit stack `cleanup` closes the snapshot.
-    """
-
-    snapshot: SnapshotWithLogPosition
-
-    def __init__(self, bookmark: str, cleanup: ExitStack, seconds: float) -> None:
+    def __init__(self, bookmark: str, seconds: float) -> None:
         super().__init__(seconds, bookmark)
-        self._cleanup_stack = cleanup
+        self.taken: SnapshotWithLogPosition | None = None
+        self._is_abandoned = False
 
     def run(self, file: PrimaryDatabaseFile, seconds: float, refusal: Error | None) -> JobResult:
         snapshot, result = file.snapshot()
-        self._cleanup_stack.callback(snapshot.close)
-        self.snapshot = SnapshotWithLogPosition(snapshot, result.newest_seen_log_position)
+        self.taken = SnapshotWithLogPosition(snapshot, result.newest_seen_log_position)
+        if self._is_abandoned:
+            snapshot.close()
         return result
+
+    def abandon(self) -> None:
+        """Close the snapshot, even if the writer's thread has yet to open it.
+
+        Each thread sets its own attribute before it reads the other's, so at least one of them closes the snapshot.
+        """
+        self._is_abandoned = True
+        if self.taken is not None:
+            self.taken.snapshot.close()
 
 
 async def take_snapshot(
@@ -342,8 +347,11 @@ async def take_snapshot(
     seconds: float = limits.TRANSFER_PART_TIMEOUT_SECONDS,
 ) -> SnapshotWithLogPosition:
     """Return a snapshot of the primary's file, once its state is committed. The caller closes the snapshot."""
-    with ExitStack() as cleanup:
-        job = _SnapshotJob(bookmark, cleanup, seconds)
+    job = _SnapshotJob(bookmark, seconds)
+    try:
         await runner.run(database_id, job)
-        cleanup.pop_all()
-    return job.snapshot
+    except BaseException:  # including a cancellation
+        job.abandon()
+        raise
+    assert job.taken is not None, "the job has run"
+    return job.taken
