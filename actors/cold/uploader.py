@@ -133,6 +133,11 @@ class Uploader:
         if self.schedule.next_attempt_at() != before:
             self._wake_event.set()
 
+    @property
+    def last_archived_timestamp_us(self) -> int:
+        """The timestamp of the newest archived log chunk in Unix microseconds, or 0 while that is unknown."""
+        return self._last_archived_timestamp_us
+
     def state(self) -> UploadState:
         """Return the status of the uploads, including any conflict with the archive's history."""
         state = self.schedule.state(self._environment.now())

@@ -28,6 +28,7 @@ from raylite.actors.storage.directory import (
     remove_database_directories,
 )
 from raylite.actors.storage.files import FileSystem
+from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.mounts import network_file_system_type, network_file_system_warning
 from raylite.actors.stream.codec import WireMessage
 from raylite.actors.stream.connection import Connection, DeferredReply
@@ -210,6 +211,7 @@ class Follower(ActorService):
         self._journal_open_attempted_event.set()
         self.spawn(self._report_silent_primaries(self._log_store))
         self.spawn(self._remove_unused_database_copies())
+        self.spawn(self._remove_unused_fork_clones())
         if self.settings.cold:  # without cold storage, no log is ever compacted
             self.spawn(self._drop_obsolete_logs(self._log_store))
         await self._run_tick_loop(self._log_store)
@@ -300,6 +302,12 @@ class Follower(ActorService):
                 leftovers.remove_unused_directories, boottime(), limits.UNUSED_COPY_SECONDS
             )
             await asyncio.sleep(limits.UNUSED_COPY_SECONDS / 24)
+
+    async def _remove_unused_fork_clones(self) -> None:
+        clones, seconds = ForkClones(self.data_subdirectory("")), limits.UNUSED_FORK_FILE_EXPIRY_SECONDS
+        while True:
+            await asyncio.sleep(seconds / 4)
+            await threads.run_in_thread(clones.remove_unused, boottime(), seconds)
 
     async def stop(self) -> None:
         """Stop serving, fsync the pending writes and close the journal."""

@@ -55,8 +55,10 @@ class PrimaryMethods(CommonActorMethods, Protocol):
     async def wait_until_started(self) -> None:
         """Wait a limited time until the database is open."""
 
-    async def restore(self, database_id: str, bookmark: str, /) -> Restored:
-        """Restore the database to its state at a bookmark (log position).
+    async def restore(self, database_id: str, bookmark: str, key: bytes, since: str, /) -> Restored:
+        """Restore the database to its state at a bookmark (log position), at most once for the idempotency key `key`.
+
+        `since` is "" in the first attempt. In a retry, it is a bookmark from before the first attempt.
 
         Return the bookmarks from just before and just after the restore.
         """

@@ -43,7 +43,7 @@ from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, Error, NotAllowed, Overloaded
+from raylite.policies.errors import Corrupt, Error, NotAllowed, Overloaded, Unreachable
 from raylite.policies.query import Query
 from raylite.policies.status import TimeSpan, Verified
 from raylite.policies.system import Settings
@@ -53,6 +53,8 @@ _LOG_COMPACTION_RETRY_BACKOFF_FACTOR: Final = 4
 
 The repeats end after 21 minutes, and start again with each retention pass.
 """
+_OPTIONAL_UPLOAD_SECONDS: Final = 5.0
+"""Time without an upload after which a read of an archived state continues without the newer entries."""
 
 
 class ArchiveManager:
@@ -133,11 +135,22 @@ class ArchiveManager:
             else msgspec.structs.replace(state, failure_reason=self._archive_maintenance.problem_message)
         )
 
-    async def upload_log_through(self, position: Bookmark) -> None:
-        """Return once everything up to the committed entry `position` is uploaded, or raise `Unreachable`."""
+    async def upload_log_through(self, position: Bookmark, seconds: float | None = None) -> None:
+        """Return once everything up to the committed entry `position` is uploaded.
+
+        Raises `Unreachable` after `seconds` without an upload. The default is `COLD_FLUSH_TIMEOUT_SECONDS`.
+        """
         self._revocable_archive_access.check_not_fenced()
         self._update_upload_backlog()
-        await self._uploader.flush(position, limits.COLD_FLUSH_TIMEOUT_SECONDS)
+        await self._uploader.flush(
+            position, limits.COLD_FLUSH_TIMEOUT_SECONDS if seconds is None else seconds
+        )
+
+    async def upload_log_briefly(self, position: Bookmark | None = None) -> None:
+        """Upload the log up to `position` or to its end, but raise `Unreachable` soon if uploads fail."""
+        await self.upload_log_through(
+            position or self._committed_log.newest_position(), _OPTIONAL_UPLOAD_SECONDS
+        )
 
     async def run(self, take_snapshot: Callable[[], Awaitable[SnapshotWithLogPosition]]) -> None:
         """Upload and maintain the archive until cancelled. `take_snapshot` returns a snapshot of the live database."""
@@ -279,7 +292,12 @@ class ArchiveManager:
 
         Raises `ParameterError` if no such entry is kept, and `Unreachable` if the store fails.
         """
-        await self.upload_log_through(self._committed_log.newest_position())
+        try:
+            await self.upload_log_briefly()
+        except Unreachable:
+            # Newer entries matter to an earlier time only if the clock was set back.
+            if time_us >= self._uploader.last_archived_timestamp_us:
+                await self.upload_log_through(self._committed_log.newest_position())
         found = await self._archive_read_worker.run_in_thread(
             partial(
                 timeline.restore_point_at_time,

@@ -14,7 +14,7 @@ from raylite.actors.writer.file import JobResult
 from raylite.actors.writer.jobs import InternalWriteJob
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, NotPrimary, StorageFull, Unreachable
+from raylite.policies.errors import Corrupt, NotPrimary, OutcomeUnknown, StorageFull, Unavailable, Unreachable
 from raylite.policies.query import Answer, Failure, Query
 
 
@@ -39,6 +39,8 @@ class StartupRequestGate:
         self._startup_ended_event = asyncio.Event()
         self._query_dispatcher: QueryDispatcher | None = None
         self._rejects_queries_until = 0.0
+        self._is_closed = False
+        self._repeatable_requests: list[asyncio.Timeout] = []
         self.database_open_error: StorageFull | Unreachable | None = None
 
     def on_open_failed(self, problem: StorageFull | Unreachable) -> None:
@@ -54,8 +56,35 @@ class StartupRequestGate:
 
     def close(self) -> None:
         """Reject all requests from now on, because the primary is fenced or is stopping."""
-        self._query_dispatcher = None
+        self._query_dispatcher, self._is_closed = None, True
         self._startup_ended_event.set()
+        while self._repeatable_requests:
+            self._repeatable_requests.pop().reschedule(0)
+
+    @contextlib.asynccontextmanager
+    async def repeatable_request(
+        self, open_seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS
+    ) -> AsyncGenerator[None]:
+        """Run a request that the next primary can repeat, after up to `open_seconds` for this one to open.
+
+        When the primary stops, the block is cancelled, whatever it waits for. It then raises `NotPrimary`, after which
+        every client retries.
+        """
+        await self.wait_until_primary_is_open(open_seconds)
+        if self._is_closed:
+            raise NotPrimary(self._database_name, self._get_epoch())
+        try:
+            async with asyncio.timeout(None) as request:
+                self._repeatable_requests.append(request)
+                try:
+                    yield
+                finally:
+                    if not self._is_closed:
+                        self._repeatable_requests.remove(request)
+        except (TimeoutError, Unavailable, OutcomeUnknown) as error:
+            if self._is_closed:
+                raise NotPrimary(self._database_name, self._get_epoch()) from error
+            raise
 
     async def wait_until_primary_is_open(self, seconds: float = limits.ACTOR_START_TIMEOUT_SECONDS) -> None:
         """Wait for up to `seconds` while the primary is opening, which saves the client a retry."""
@@ -91,7 +120,12 @@ class StartupRequestGate:
 
         Raises if the database is not open, or if the job is rejected or fails.
         """
-        return await self._require_dispatcher(database_id).run(job)
+        try:
+            return await self._require_dispatcher(database_id).run(job)
+        except Unavailable as error:
+            if self._is_closed:  # the job applied nothing, so the next primary can run it
+                raise NotPrimary(self._database_name, self._get_epoch()) from error
+            raise
 
     def track_as_query_in_flight(self, database: str, bookmark: str) -> AbstractContextManager[None]:
         """Return a context manager that counts its block as a query in flight.

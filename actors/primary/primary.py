@@ -54,6 +54,7 @@ from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
+from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.spool import ImportExportTempFolder
 from raylite.actors.stream.codec import WireMessage
@@ -86,7 +87,6 @@ from raylite.policies.system import (
     PrimaryConfig,
     Settings,
     primary_actor_name,
-    primary_or_replica_directory,
 )
 
 
@@ -152,11 +152,8 @@ class Primary(ActorService):
             self._startup_gate,
             cold=bool(settings.cold),
             archive=lambda: self.archive_manager,
-            primary_directory=lambda database_id: self.data_subdirectory(
-                primary_or_replica_directory(database_id, "primary")
-            ),
+            fork_clones=ForkClones(self.data_subdirectory("")),
             size_bytes=self._database_bytes,
-            spawn=self.spawn,
         )
         self._limits, self._limits_fetched = config.limits, asyncio.Event()
         self.spawn(self._start())
@@ -486,12 +483,12 @@ class Primary(ActorService):
         """Return the oldest and the newest state that time travel can read."""
         return await self.time_travel.require_matching_database_id(database_id).restorable_range()
 
-    async def restore(self, database_id: str, bookmark: str) -> Restored:
-        """Restore the database to its state at a bookmark, as one new log entry."""
+    async def restore(self, database_id: str, bookmark: str, key: bytes = b"", since: str = "") -> Restored:
+        """Restore the database to its state at a bookmark, as one new log entry. See `RestoreJob`."""
         self.time_travel.require_matching_database_id(database_id)
         await self._limits_fetched.wait()
         check_not_protected(self.config.database, self._limits, "restoring")
-        return await self.time_travel.restore(bookmark)
+        return await self.time_travel.restore(bookmark, key, since)
 
     async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
         """Create a fork in cold storage, and return its id and its origin. See `TimeTravel.fork`.

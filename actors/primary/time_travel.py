@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -21,7 +20,7 @@ from raylite.actors.primary.opening import StartupRequestGate
 from raylite.actors.primary.restore_job import RestoreJob
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.storage.generation import DatabaseFileGeneration
+from raylite.actors.storage.fork_clones import ForkClones
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import Fork
@@ -36,15 +35,16 @@ _SNAPSHOT_WAIT_SECONDS: Final = 1.0
 class TimeTravel:
     """Serves reads, restores and forks of the past states of one primary's database.
 
+    Each request is a `StartupRequestGate.repeatable_request`, so the next primary continues it after a move.
+
     Args:
         database: The database's name.
         database_id: Its id.
         opening: Admits requests, and runs write jobs.
         cold: Whether the system has cold storage.
         archive: Returns the archive, or None before the primary is open.
-        primary_directory: Returns the directory that the primary of a database id would use on this node.
+        fork_clones: Stores the files of forks on this node.
         size_bytes: Returns the size of the live database.
-        spawn: Starts a background task.
     """
 
     def __init__(
@@ -55,14 +55,12 @@ class TimeTravel:
         *,
         cold: bool,
         archive: Callable[[], ArchiveManager | None],
-        primary_directory: Callable[[str], Path],
+        fork_clones: ForkClones,
         size_bytes: Callable[[], int],
-        spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._database_name, self._database_id, self._has_cold_storage = database, database_id, cold
         self._startup_gate, self._get_archive_manager = opening, archive
-        self._get_primary_directory, self._spawn_task = primary_directory, spawn
-        self._get_size_bytes = size_bytes
+        self._fork_clones, self._get_size_bytes = fork_clones, size_bytes
         self._live_copy_lock = asyncio.Lock()
 
     def require_matching_database_id(self, database_id: str) -> TimeTravel:
@@ -78,20 +76,23 @@ class TimeTravel:
 
         Raises `BookmarkError` if that state is no longer kept, and `NotAllowed` if the query would write.
         """
-        with self._startup_gate.track_as_query_in_flight(query.database, query.at):
-            goal, deadline, archive = (
-                Bookmark.parse(query.at),
-                boottime() + query.seconds,
-                self._require_archive_manager(),
-            )
-            path = await self._rewind_live_copy(
-                goal, deadline
-            ) or await archive.get_time_travel_database_file(goal)
-            execution = await archive.query_past_state(query, path, deadline, cursor)
-            if isinstance(execution.error, Corrupt):  # the copy may have inherited a fault of the live file
-                await threads.run_in_thread(partial(path.unlink, missing_ok=True))
-                await archive.get_time_travel_database_file(goal)
-            return execution, goal
+        async with self._startup_gate.repeatable_request(0.0):
+            with self._startup_gate.track_as_query_in_flight(query.database, query.at):
+                goal, deadline, archive = (
+                    Bookmark.parse(query.at),
+                    boottime() + query.seconds,
+                    self._require_archive_manager(),
+                )
+                path = await self._rewind_live_copy(
+                    goal, deadline
+                ) or await archive.get_time_travel_database_file(goal)
+                execution = await archive.query_past_state(query, path, deadline, cursor)
+                if isinstance(
+                    execution.error, Corrupt
+                ):  # the copy may have inherited a fault of the live file
+                    await threads.run_in_thread(partial(path.unlink, missing_ok=True))
+                    await archive.get_time_travel_database_file(goal)
+                return execution, goal
 
     async def _rewind_live_copy(self, goal: Bookmark, deadline: float) -> Path | None:
         """Return a cached file of a past state, built from a copy of the live file, or None if that does not work.
@@ -104,6 +105,10 @@ class TimeTravel:
         cache = await threads.run_in_thread(archive.open_past_cache)
         if path := await threads.run_in_thread(cache.find, self._database_id, goal):
             return path
+        try:
+            await archive.upload_log_briefly()  # a rewind needs the newest entries, and a download does not
+        except Unreachable:
+            return None
         async with self._live_copy_lock, archive.temporary_folder() as folder:
             if path := await threads.run_in_thread(cache.find, self._database_id, goal):
                 return path
@@ -119,6 +124,7 @@ class TimeTravel:
                 copy = await threads.run_in_thread(
                     copy_live_database, taken.snapshot, folder, self._database_id
                 )
+                await archive.upload_log_briefly(taken.bookmark)
             except Error:
                 return None
             await archive.rewind(copy, goal, taken.bookmark)
@@ -131,29 +137,30 @@ class TimeTravel:
 
         See `ArchiveManager.bookmark_at_time`.
         """
-        await self._startup_gate.wait_until_primary_is_open()
-        return await self._require_archive_manager().bookmark_at_time(time_us)
+        async with self._startup_gate.repeatable_request():
+            return await self._require_archive_manager().bookmark_at_time(time_us)
 
     async def restorable_range(self) -> TimeSpan:
         """Return the oldest and the newest state that time travel can read."""
-        await self._startup_gate.wait_until_primary_is_open()
-        return await self._require_archive_manager().restorable_range()
+        async with self._startup_gate.repeatable_request():
+            return await self._require_archive_manager().restorable_range()
 
-    async def restore(self, bookmark: str) -> Restored:
-        """Restore the database to its state at a bookmark, as one new log entry.
+    async def restore(self, bookmark: str, key: bytes = b"", since: str = "") -> Restored:
+        """Restore the database to its state at a bookmark, as one new log entry. See `RestoreJob` for the arguments.
 
         Raises the same errors as any other write.
         """
-        await self._startup_gate.wait_until_primary_is_open()
-        archive, goal = self._require_archive_manager(), Bookmark.parse(bookmark)
-        async with archive.temporary_folder() as folder, contextlib.AsyncExitStack() as stack:
-            with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
-                # The snapshot keeps the WAL from restarting, so most pages are downloaded before it is taken.
-                pages = await archive.rewind(folder / "pages", goal, None)
-                taken = await take_snapshot(self._startup_gate, self._database_id, bookmark)
-                stack.callback(taken.snapshot.close)
-                pages = await archive.rewind(folder / "pages", goal, taken.bookmark, pages)
-            job = RestoreJob(folder / "pages", pages, taken.snapshot, bookmark)
+        async with contextlib.AsyncExitStack() as stack:
+            async with self._startup_gate.repeatable_request():
+                archive, goal = self._require_archive_manager(), Bookmark.parse(bookmark)
+                path = await stack.enter_async_context(archive.temporary_folder()) / "pages"
+                with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
+                    # The snapshot keeps the WAL from restarting, so most pages are downloaded before it is taken.
+                    pages = await archive.rewind(path, goal, None)
+                    taken = await take_snapshot(self._startup_gate, self._database_id, bookmark)
+                    stack.callback(taken.snapshot.close)
+                    pages = await archive.rewind(path, goal, taken.bookmark, pages)
+            job = RestoreJob(path, pages, taken.snapshot, bookmark, key, since)
             _, position = await self._startup_gate.run(self._database_id, job)
         return Restored(str(position), job.bookmark_before_restore)
 
@@ -166,45 +173,38 @@ class TimeTravel:
             BookmarkError: That state is no longer kept.
             Unreachable: Cold storage is unavailable.
         """
-        await self._startup_gate.wait_until_primary_is_open()
-        with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
-            taken = await take_snapshot(self._startup_gate, self._database_id, bookmark)
-            goal = Bookmark.parse(bookmark) if bookmark else taken.bookmark
-            try:
-                if (
-                    goal.digest == taken.bookmark.digest
-                    or self._get_size_bytes() >= limits.MIN_BYTES_TO_REWIND_LIVE_COPY
-                ):
-                    await self._clone_database_file_for_fork(fork_id, goal, taken)
-            finally:
-                taken.snapshot.close()  # before cold storage is asked, which may take long
-            time_us = await self._require_archive_manager().create_fork(fork_id, goal)
+        async with self._startup_gate.repeatable_request():
+            with self._startup_gate.track_as_query_in_flight(self._database_id, bookmark):
+                taken = await take_snapshot(self._startup_gate, self._database_id, bookmark)
+                goal = Bookmark.parse(bookmark) if bookmark else taken.bookmark
+                try:
+                    if (
+                        goal.digest == taken.bookmark.digest
+                        or self._get_size_bytes() >= limits.MIN_BYTES_TO_REWIND_LIVE_COPY
+                    ):
+                        await self._clone_database_file_for_fork(fork_id, goal, taken)
+                finally:
+                    taken.snapshot.close()  # before cold storage is asked, which may take long
+                time_us = await self._require_archive_manager().create_fork(fork_id, goal)
         return Fork(self._database_name, str(goal), time_us)
 
     async def _clone_database_file_for_fork(
         self, fork_id: str, goal: Bookmark, taken: SnapshotWithLogPosition
     ) -> None:
-        """Clone the snapshot for the fork's primary, and remove the clone after a while if it is unused.
+        """Clone the snapshot for the fork's primary.
 
         A primary that finds no complete clone builds its file from cold storage.
         """
-        primary_directory, base = self._get_primary_directory(fork_id), fork_start_position(fork_id, goal)
-        archive = self._require_archive_manager()
+        archive, base = self._require_archive_manager(), fork_start_position(fork_id, goal)
         with contextlib.suppress(Error, OSError):
             async with archive.temporary_folder() as folder:
                 copy = await threads.run_in_thread(
                     copy_live_database, taken.snapshot, folder, self._database_id
                 )
                 if goal.digest != taken.bookmark.digest:
+                    await archive.upload_log_briefly(taken.bookmark)
                     await archive.rewind(copy, goal, taken.bookmark)
-                self._spawn_task(_remove_unused_fork_file_later(primary_directory))
-                await threads.run_in_thread(
-                    DatabaseFileGeneration.prepopulate_with_database_file,
-                    primary_directory,
-                    fork_id,
-                    base,
-                    partial(os.replace, copy),
-                )
+                await threads.run_in_thread(self._fork_clones.add, fork_id, base, copy)
 
     async def take_current_snapshot(self) -> SnapshotWithLogPosition:
         """Return a snapshot of the database's current state, once that state is committed. The caller closes it."""
@@ -218,13 +218,14 @@ class TimeTravel:
 
         If the primary's own file turns out to be corrupt, the primary discards it.
         """
-        taken = await self.take_current_snapshot()
-        try:
-            found = await self._require_archive_manager().compare_snapshot_with_archive(
-                taken.snapshot, taken.bookmark
-            )
-        finally:
-            taken.snapshot.close()
+        async with self._startup_gate.repeatable_request():
+            taken = await take_snapshot(self._startup_gate, self._database_id, "")
+            try:
+                found = await self._require_archive_manager().compare_snapshot_with_archive(
+                    taken.snapshot, taken.bookmark
+                )
+            finally:
+                taken.snapshot.close()
         if isinstance(found, Corrupt):
             self._startup_gate.report_corruption(found)
             raise found
@@ -241,9 +242,3 @@ class TimeTravel:
                 "or `raylite.init(cold=...)`.",
             )
         raise NotPrimary(self._database_name, 0)
-
-
-async def _remove_unused_fork_file_later(primary_directory: Path) -> None:
-    await asyncio.sleep(limits.UNUSED_FORK_FILE_EXPIRY_SECONDS)
-    with contextlib.suppress(OSError):
-        await threads.run_in_thread(DatabaseFileGeneration.remove_unused_prepopulated_dir, primary_directory)

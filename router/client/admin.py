@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import CommonActorMethods, PrimaryMethods, RegistryMethods
 from raylite.actors.ports.rpc import (
@@ -30,6 +31,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import checked_database_name
+from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified, with_zero_lag_if_caught_up
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo, build_database_info
 from raylite.router.client.handle_router import HandleRouter, SystemReference
@@ -119,23 +121,31 @@ class DatabaseAdmin:
         return await self._call_primary(lambda primary: primary.bookmark_at_time(self._database_id, time_us))
 
     async def restore(self, bookmark: str) -> Restored:
-        """Restore the database to a bookmark."""
-        seconds = self._config.max_query_seconds
-        # The upload changes nothing, so it can be retried until a primary responds.
-        await self._call_primary(lambda primary: primary.flush_to_cold_storage())
+        """Restore the database to a bookmark. After a lost response, the restore is repeated under the same key."""
+        key = machine.current_machine.secure_random_bytes(IDEMPOTENCY_KEY_BYTES)
+        before, doubt = (await self.span()).newest, ""  # this also uploads the state to undo
 
         async def restore(primary: PrimaryMethods) -> Restored:
+            nonlocal doubt
             try:
-                return await primary.restore(self._database_id, bookmark)
+                return await primary.restore(self._database_id, bookmark, key, before if doubt else "")
+            except OutcomeUnknown as error:
+                doubt = error.reason
+                raise NotPrimary(self._name, 0) from error
             except Unreachable as error:
-                if is_actor_not_running_error(error):  # the call was never sent, so it can be retried
-                    raise NotPrimary(self._name, 0) from error
-                if error.what.startswith("cold storage"):  # the download precedes the write
-                    raise
-                with outcome_unknown_if_unreachable(self._name):
-                    raise
+                # The download precedes the write.
+                if not (is_actor_not_running_error(error) or error.what.startswith("cold storage")):
+                    doubt = error.summary
+                raise
 
-        return await self._call_primary(restore, seconds)
+        try:
+            return await self._call_primary(restore, self._config.max_query_seconds)
+        except Error as error:
+            if doubt:
+                raise OutcomeUnknown(
+                    self._name, f"raylite could not confirm the restore ({doubt})"
+                ) from error
+            raise
 
     async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
         """Create the database `name` as a copy of this database at `bookmark`, and return a handle for it.
@@ -192,7 +202,7 @@ class DatabaseAdmin:
         seconds: float = limits.COLD_FLUSH_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> ResultT:
         """Call the primary, and retry while it moves or restarts. `request` must therefore be safe to repeat."""
-        until, quorum_deadline = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS, 0.0
+        until = quorum_deadline = 0.0
         while True:
             actor, actor_client = (
                 (await self._locate_primary()).actor,
@@ -209,6 +219,8 @@ class DatabaseAdmin:
                 if boottime() >= quorum_deadline:
                     raise
             except (Unreachable, NotPrimary) as error:
+                # The time counts from the first failure, which can come late in a long request.
+                until = until or boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
                 is_away = isinstance(error, NotPrimary) or error.what == actor
                 if not is_away or boottime() >= until:
                     raise
@@ -233,7 +245,8 @@ async def _call_while_advancing(
             progress = [step for one in await fetch_actor_statuses([actor], call) for step in one.progress]
             if progress in ([], seen) and not task.done():
                 raise Unreachable(
-                    actor, f"no response to the {method!r} request, and no progress, within {seconds:g} s"
+                    "the primary",
+                    f"{actor} sent no response to the {method!r} request, and made no progress, within {seconds:g} s",
                 )
             seen = progress
         return task.result()

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -27,7 +28,13 @@ from raylite.router.features.files.tables.options import Loaded, TableLoadOption
 from raylite.router.features.files.tables.output import TableExportFile
 from raylite.router.features.files.tables.target import DESCRIBE_COLUMNS_SQL, TargetTable, check_table_name
 from raylite.router.features.files.tables.upload import append_row_chunks, append_table_metadata_trailer
-from raylite.router.features.files.transfer.common import Exported, ProgressCallback, Step, run_on_thread
+from raylite.router.features.files.transfer.common import (
+    Exported,
+    ProgressCallback,
+    Step,
+    run_on_thread,
+    run_transfer_with_restarts,
+)
 from raylite.router.features.files.transfer.importing import Importer
 from raylite.router.features.files.transfer.local_files import copy_to_file_if_stream, temporary_folder
 
@@ -120,14 +127,23 @@ async def export_table(
     statement = build_validated_statement(
         Mode.RUN, RayliteGeneratedSql(f"SELECT * FROM {quote_identifier(target.table_name)}")
     )
-    with TableExportFile(path, table_format, stop) as output:
+
+    async def write_rows() -> tuple[TableExportFile, str]:
+        files.close()  # discards an earlier attempt
+        output = files.enter_context(TableExportFile(path, table_format, stop))
         async with await open_row_stream(session, statement, max(stop.seconds_left, 0.001)) as rows:
             await run_on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
             async for batch in rows:
                 size = await run_on_thread(partial(output.write, batch), stop)
                 _report_progress(stop, progress, Step("writing rows", size, 0))
+        return output, rows.meta.served_by
+
+    with ExitStack() as files:
+        output, served_by = await run_transfer_with_restarts(
+            asker.router, asker.database_id, stop, write_rows
+        )
         size = await run_on_thread(output.finish, stop)
-    return Exported(str(path), size, session.bookmark, rows.meta.served_by)
+    return Exported(str(path), size, session.bookmark, served_by)
 
 
 def _encode_source_to_upload_file(

@@ -1,10 +1,11 @@
-"""A planned move fails no request, and applies each one once."""
+"""A planned move or a failover fails no request that can continue, and applies each one once."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import sqlite3
+from datetime import UTC, datetime
 from itertools import count
 
 import pytest
@@ -14,8 +15,11 @@ from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.features.files import imports
 from raylite.actors.features.files.imports import ImportJob
+from raylite.actors.platform.machine import wall_seconds
+from raylite.actors.primary.restore_job import RestoreJob
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, OutcomeUnknown, TransactionLost
+from raylite.router.features.files.transfer import importing
 from raylite.router.features.files.transfer.common import TransferRequestSender
 
 PRIMARY = "primary:shop"
@@ -298,5 +302,174 @@ def test_node_drain_waits_for_a_running_import(tmp_path):
         await running
         await drained(driver)
         assert await rows(database) == [1]
+
+    used(use)
+
+
+async def read_the_past(database, bookmark):
+    assert await rows(await database.at(bookmark)) == [1]
+
+
+async def read_at_a_time(database, _):
+    assert await rows(await database.at(datetime.fromtimestamp(wall_seconds(), UTC))) == [1, 2]
+
+
+async def span(database, bookmark):
+    assert (await database.span()).newest > bookmark
+
+
+async def fork(database, bookmark):
+    assert await rows(await database.fork("copy", bookmark)) == [1]
+
+
+async def verify(database, _):
+    assert not (await database.verify()).problems
+
+
+async def restore(database, bookmark):
+    undo = (await database.restore(bookmark)).undo
+    assert (await rows(database), await rows(await database.at(undo))) == ([1], [1, 2])
+
+
+@pytest.mark.parametrize("request_", [read_the_past, read_at_a_time, span, fork, verify, restore])
+@pytest.mark.parametrize("event", ["crash", "move"])
+@pytest.mark.parametrize("placement", ["shared", "dedicated"])
+def test_request_that_waits_for_cold_storage_continues_at_the_next_primary(request_, event, placement):
+    async def use(system, driver):
+        database = await created(driver, "shop", placement=placement)
+        session, old = database.with_session(), system.service(PRIMARY)
+        old.archive_manager._uploader.schedule.begin_due_upload_action = lambda _: None
+        old.archive_manager._uploader.schedule.next_attempt_at = lambda: None
+        await insert(session, 1)
+        await insert(database, 2)
+        running = asyncio.create_task(request_(database, session.bookmark))
+        await asyncio.sleep(1)
+        assert not running.done()
+        if event == "crash":
+            system.kill(system.find(PRIMARY)[0].name)
+        else:  # a forced drain leaves such requests running
+            old.drain_queries = lambda *_: asyncio.sleep(0, True)
+            await move(system, driver)
+        async with asyncio.timeout(25):
+            await running
+
+    used(use)
+
+
+def test_long_verification_continues_after_a_crash():
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="dedicated")
+        system.service(PRIMARY).time_travel.verify_restore = lambda: asyncio.sleep(1000)
+        running = asyncio.create_task(verify(database, None))
+        await asyncio.sleep(limits.ACTOR_START_TIMEOUT_SECONDS + 1)
+        system.kill(PRIMARY)
+        await running
+
+    used(use)
+
+
+@pytest.mark.parametrize("moment", ["download", "commit"])
+def test_restore_in_flight_at_a_crash_applies_once(moment):
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="dedicated")
+        await insert(database, 1)
+        bookmark = (await database.span()).newest
+        await insert(database, 2)
+        primary, reached = system.service(PRIMARY), asyncio.Event()
+        send = primary._query_dispatcher._send_held_response
+        if moment == "download":
+            primary.archive_manager.rewind = lambda *_: reached.set() or asyncio.sleep(1000)
+        else:
+            primary._query_dispatcher._send_held_response = lambda job, *rest: (
+                reached.set() if isinstance(job, RestoreJob) else send(job, *rest)
+            )
+        running = asyncio.create_task(restore(database, bookmark))
+        await reached.wait()
+        system.kill(PRIMARY)
+        await running
+
+    used(use)
+
+
+def test_upload_of_many_parts_starts_again_after_a_move(tmp_path, monkeypatch):
+    """One part fails while the client is still reading others, which it then cancels."""
+    monkeypatch.setattr(limits, "TRANSFER_PART_BYTES", 4)
+
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="shared")
+        read, old = importing._read_upload_part, system.service(PRIMARY)
+
+        def slowly(path, offset):
+            if system.service(PRIMARY) is old:
+                system.loop.park(30 if offset else 15)
+            return read(path, offset)
+
+        monkeypatch.setattr(importing, "_read_upload_part", slowly)
+        running = asyncio.create_task(import_file(database, 1, tmp_path))
+        await asyncio.sleep(1)
+        await move(system, driver)
+        await running
+        assert await rows(database) == [1]
+
+    used(use)
+
+
+def test_import_starts_again_if_its_primary_stops_during_the_upload(tmp_path):
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="shared")
+        write = imports.FileImport.write_uploaded_part
+
+        async def interrupted(upload, request):
+            imports.FileImport.write_uploaded_part = write
+            upload.cancellation_token.cancel()  # as the stop of a primary does
+            upload.cancellation_token.raise_if_cancelled_or_expired()
+
+        imports.FileImport.write_uploaded_part = interrupted
+        await import_file(database, 1, tmp_path)
+        assert await rows(database) == [1]
+
+    used(use)
+
+
+def test_export_of_a_table_starts_again_after_a_crash(tmp_path):
+    async def use(system, driver):
+        limits.CURSOR_BATCH_BYTES, limits.CURSOR_FREE_BYTES = 256, 0
+        database = await created(driver, "shop", placement="dedicated")
+        await database.execute("CREATE TABLE u (n)")
+        await database.executemany("INSERT INTO u VALUES (?)", [[number] for number in range(999)])
+        steps = []
+
+        def crash_once(step):
+            steps.append(step)
+            if len(steps) == 1:
+                system.kill(PRIMARY)
+
+        await database.export(tmp_path / "t.csv", table="u", progress=crash_once)
+        assert (tmp_path / "t.csv").read_text().split() == ["n", *map(str, range(999))]
+        assert [one.name for one in tmp_path.iterdir()] == ["t.csv"]
+
+    used(use)
+
+
+def test_queued_restore_continues_at_the_next_primary():
+    async def use(system, driver):
+        database = await created(driver, "shop", placement="shared")
+        await insert(database, 1)
+        bookmark = (await database.span()).newest
+        await insert(database, 2)
+        primary, queued = system.service(PRIMARY), asyncio.Event()
+        writer = primary._query_dispatcher.writer
+        submit = writer.submit
+
+        def hold_restore(job):
+            if isinstance(job, RestoreJob):
+                writer._start_queued_jobs = queued.set
+            submit(job)
+
+        writer.submit, primary.drain_queries = hold_restore, lambda *_: asyncio.sleep(0, True)
+        running = asyncio.create_task(restore(database, bookmark))
+        await queued.wait()
+        await move(system, driver)
+        await running
 
     used(use)

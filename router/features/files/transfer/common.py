@@ -13,7 +13,7 @@ from raylite.actors.platform import machine, threads
 from raylite.actors.platform.stop import CancellationToken
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error, NoQuorum, NoReply, NotPrimary, Unreachable
+from raylite.policies.errors import CursorLost, Error, Interrupted, NoQuorum, NoReply, NotPrimary, Unreachable
 from raylite.policies.features.transfer import CloseTransferRequest, TransferReply, TransferRequest
 from raylite.policies.query import Failure, Mode, Query, Statement, error_from_failure
 from raylite.router.query.router import Router
@@ -140,7 +140,7 @@ async def run_transfer_with_restarts(
     failovers and hibernations as a query, and fails with the same errors.
     """
     for failures in range(_MAX_TRANSFER_RESTARTS):
-        with contextlib.suppress(Unreachable, NotPrimary, NoQuorum):
+        with contextlib.suppress(Unreachable, NotPrimary, NoQuorum, Interrupted, CursorLost):
             return await transfer()
         await asyncio.sleep(
             _TRANSFER_RESTART_BACKOFF.delay_seconds(failures, machine.current_machine.random())

@@ -145,7 +145,8 @@ class Importer:
 
         async def write(offset: int) -> None:
             nonlocal done
-            data = await run_on_thread(partial(_read_upload_part, path, offset), self._cancellation_token)
+            # Another part's failure cancels this read. That must not cancel the import, which can start again.
+            data = await run_on_thread(partial(_read_upload_part, path, offset))
             try:
                 await peer.send(UploadImportPartRequest(opened.transfer_id, offset, data))
             except NoReply as error:

@@ -1,0 +1,51 @@
+"""The database files that primaries have cloned on this node for the primaries of their forks."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from functools import partial
+from pathlib import Path
+
+from raylite.actors.storage.generation import DatabaseFileGeneration
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.system import primary_or_replica_directory
+
+
+class ForkClones:
+    """Stores clones, and removes those that no primary has opened, for example because the fork failed.
+
+    Each clone has an empty file in the folder `forks`. The node's followers therefore find the clone, even if the
+    primary that made it has stopped. All methods block.
+    """
+
+    def __init__(self, data_directory: Path) -> None:
+        self._data_directory, self._markers = data_directory, data_directory / "forks"
+        self._first_seen_at_by_fork_id: dict[str, float] = {}
+
+    def add(self, fork_id: str, position: Bookmark, file: Path) -> None:
+        """Move a database file at `position` into the directory that the fork's primary would use."""
+        self._markers.mkdir(exist_ok=True)
+        (self._markers / fork_id).touch()
+        DatabaseFileGeneration.prepopulate_with_database_file(
+            self._primary_directory(fork_id), fork_id, position, partial(os.replace, file)
+        )
+
+    def remove_unused(self, now: float, seconds: float) -> None:
+        """Remove the unopened clones that this method first saw at least `seconds` before `now`."""
+        with contextlib.suppress(OSError):  # no database was ever forked here
+            self._first_seen_at_by_fork_id = {
+                one: self._first_seen_at_by_fork_id.get(one, now) for one in sorted(os.listdir(self._markers))
+            }
+        for fork_id, since in self._first_seen_at_by_fork_id.items():
+            if now - since >= seconds:
+                with contextlib.suppress(
+                    OSError
+                ):  # another follower was quicker, or the fork uses its folder
+                    directory = self._primary_directory(fork_id)
+                    DatabaseFileGeneration.remove_unused_prepopulated_dir(directory)
+                    (self._markers / fork_id).unlink()
+                    directory.parent.rmdir()
+
+    def _primary_directory(self, fork_id: str) -> Path:
+        return self._data_directory / primary_or_replica_directory(fork_id, "primary")
