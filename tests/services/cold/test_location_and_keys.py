@@ -4,7 +4,9 @@ import contextlib
 import json
 import re
 import urllib.request
+from functools import partial
 
+import msgspec
 import pytest
 import zstandard
 from tests.services.gateway import new_token, serving
@@ -12,9 +14,16 @@ from tests.services.local_cli import cli, refusal
 
 import raylite
 from raylite import http
+from raylite.actors.cluster import ray_calls
+from raylite.actors.cluster.cold_check import probe_cold_storage
 from raylite.actors.cold import connections
+from raylite.actors.startup.cold_location import claim_cold_storage
+from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.errors import ForeignDirectory, NotAllowed, ParameterError
 from raylite.policies.features.usage import statement_label
+from raylite.router.cli.lifecycle import cluster
+from raylite.router.client import api
+from raylite.router.client.process import process
 
 MARKER = "a-marker-that-must-not-leak"
 
@@ -70,6 +79,68 @@ def test_a_store_is_converted_and_its_key_rotated(tmp_path, monkeypatch):
     key_file.write_text(old)
     with pytest.raises(NotAllowed, match="without its key"):
         raylite.local(data)
+
+
+def test_a_new_system_with_a_key_stores_nothing_readable(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAYLITE_COLD_KEY", "0a" * 32)
+    with raylite.local(tmp_path / "data", settings={"jurisdictions": f"eu=local@{tmp_path}/eu"}):
+        filled("free")
+        filled("bound", jurisdiction="eu")
+    assert not files_with_marker(tmp_path / "eu") + files_with_marker(tmp_path / "data/cold")
+
+
+def test_a_key_is_never_used_with_an_unencrypted_store(tmp_path, monkeypatch):
+    data, eu = tmp_path / "data", f"eu=local@{tmp_path}/eu"
+    with raylite.local(data, settings={"jurisdictions": eu}):
+        filled("shop")
+        settings = api.settings()
+        monkeypatch.setattr(ray_calls, "call", process.peers.call)
+        monkeypatch.setenv("RAYLITE_COLD_KEY", "0a" * 32)
+        assert "unencrypted" in refusal("backup", tmp_path / "backup", "--data", data)
+        assert not [*(tmp_path / "backup").glob("databases/*")]
+        with pytest.raises(NotAllowed, match="unencrypted"):
+            connections.connect(settings.cold, settings.system_id, 0.0)
+        with pytest.raises(NotAllowed, match="unencrypted"):
+            probe_cold_storage(settings)
+        monkeypatch.delenv("RAYLITE_COLD_KEY")
+    monkeypatch.setenv("RAYLITE_COLD_KEY", "0a" * 32)
+    cli("cold", "copy", data / "cold", tmp_path / "converted")
+    directory = DataDirectory(data)
+    start = partial(
+        claim_cold_storage, directory, directory.read_contents().system_record, f"{tmp_path}/converted", eu
+    )
+    with pytest.raises(NotAllowed, match=f"unencrypted storage {tmp_path}/eu"):
+        start()
+    (tmp_path / "converted/system").unlink()
+    with pytest.raises(NotAllowed, match="unfinished copy"):
+        start()
+
+
+def test_stores_and_backups_of_jurisdictions_are_kept_apart(tmp_path, monkeypatch):
+    data, everywhere, in_eu = tmp_path / "data", tmp_path / "backup", tmp_path / "eu-backup"
+    with raylite.local(data, settings={"jurisdictions": f"eu=local@{tmp_path}/eu;us=enam@{tmp_path}/us"}):
+        monkeypatch.setattr(ray_calls, "call", process.peers.call)
+        filled("shop", jurisdiction="eu")
+        for place, options, name in (
+            (everywhere, (), "_registry"),
+            (in_eu, ("--jurisdiction", "eu"), "shop"),
+        ):
+            rows = json.loads(cli("backup", place, *options, "--data", data, "--json").stdout)
+            assert [row["name"] for row in rows] == [name]
+        assert "jurisdiction 'eu'" in refusal("backup", everywhere, "--jurisdiction", "eu", "--data", data)
+        with pytest.raises(ForeignDirectory):
+            connections.connect(f"{tmp_path}/us", api.settings().system_id, 0.0, "eu")
+        real_nodes = msgspec.structs.replace(api.settings(), simulated_region_names=())
+        with monkeypatch.context() as patch:
+            patch.setattr(api, "settings", lambda: real_nodes)
+            assert "from a node outside" in refusal(
+                "backup", tmp_path / "x", "--jurisdiction", "us", "--data", data
+            )
+    assert files_with_marker(in_eu)
+    assert not files_with_marker(everywhere)
+    monkeypatch.setattr(cluster, "start_system_from_cold_storage", lambda *_, **__: pytest.fail("started"))
+    assert "jurisdiction 'eu'" in refusal("restore", in_eu, "--data", tmp_path / "restored")
+    assert not files_with_marker(tmp_path / "restored")
 
 
 def test_a_jurisdiction_keeps_its_own_store_and_a_start_needs_that_store(tmp_path):

@@ -8,10 +8,15 @@ from itertools import permutations
 import pytest
 from tests.simulation.system.helpers import core_of, insert, rows, until, used
 from tests.simulation.system.residency import check_stays_in, created, regions_with_marker, retried
+from tests.simulation.system.system import REGIONS
 
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, InvalidName, NotAllowed, OutcomeUnknown
+from raylite.policies.features.usage import statement_label
+from raylite.policies.placement import location
 from raylite.policies.placement.location import LocationRequest
+from raylite.policies.query import Statement
+from raylite.policies.regions import Regions
 from raylite.policies.status import Survival
 
 pytestmark = pytest.mark.filterwarnings("ignore:Database .* cannot survive")
@@ -260,3 +265,73 @@ def test_a_drain_moves_within_the_regions_and_stops_at_their_last_node(run):
         check_stays_in(system, "eu")
 
     run(use)
+
+
+def test_no_process_of_a_restricted_database_can_restart_outside():
+    async def use(system, driver):
+        database = await created(driver, "shop", IN_EAST, "weur")
+
+        async def check(region):
+            session = (await driver.connect("shop", region)).with_session()
+            while (await session.execute("SELECT n FROM t")).meta.served_by != f"replica:shop:{region}":
+                await asyncio.sleep(0.5)
+            for name in ("primary:shop", f"replica:shop:{region}"):
+                assert system.find(name)[0].within == ("apac", "weur"), name
+
+        async with asyncio.timeout(200):
+            await check("apac")
+            await database.move("apac")
+            await check("weur")
+            for placement in ("dedicated", "shared"):
+                await database.set_placement(placement)
+                await check("weur")
+
+    used(use, config=Config(placement="shared"), resident=True)
+
+
+def test_a_restricted_database_gets_no_replica_outside_while_it_hibernates_or_wakes():
+    async def use(system, driver):
+        database, registry = await created(driver, "shop", IN_EAST), driver.peers.registry_proxy()
+        await until(lambda: system.find("primary:shop") is None)
+        await system.service("registry")._catalogue.add_replica_regions(REGIONS)
+        assert (await registry.lookup("shop")).replica_regions == ("apac", "weur")
+        await rows(database)
+        assert (await registry.lookup("shop")).replica_regions == ("apac", "weur")
+
+    used(use, rest_seconds=3.0, resident=True)
+
+
+def test_a_replacement_follower_comes_from_the_allowed_regions_or_not_at_all():
+    async def use(system, driver):
+        database, registry = await created(driver, "shop", IN_EU), driver.peers.registry_proxy()
+        inside = [site.follower for site in system.sites if site.region == "weur"]
+        choose = partial(registry.choose_replacement_follower, database.asker.database_id)
+        assert await choose(inside[:4], inside[4:]) == ""
+        await registry.delete("shop")
+        assert await choose(inside[:4], inside[4:]) == ""
+
+    used(use, resident=True)
+
+
+def test_a_restricted_regional_database_does_not_fall_back_to_another_region():
+    async def use(system, driver):
+        await created(driver, "shop", LocationRequest("region", ("weur",)))
+        entry = await driver.peers.registry_proxy().lookup("shop")
+        assert location.follower_regions(entry, ("enam", "apac"), Regions()) == ("weur",)
+
+    used(use, resident=True)
+
+
+def test_a_starting_registry_erases_the_sql_that_an_earlier_release_stored():
+    async def use(system, driver):
+        database = await created(driver, "shop", IN_EU)
+        await database.usage()
+        await system.service("registry")._catalogue.run_statements(
+            Statement("UPDATE usage_statements SET sql = 'SELECT secret'", ()),
+            Statement("INSERT INTO usage_to_erase VALUES (?)", (database.asker.database_id,)),
+        )
+        system.kill("registry")
+        await asyncio.sleep(20)
+        assert [one.sql for one in (await database.usage()).statements] == [statement_label("SELECT secret")]
+
+    used(use, resident=True)

@@ -11,9 +11,12 @@ import msgspec
 import pytest
 
 from raylite.actors.cluster import nodes, ray_actors, scheduling, survey
+from raylite.actors.cluster.launch import RayCluster
+from raylite.actors.registry.catalogue.awake import primary_or_replica_config
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
+from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Unreachable
 from raylite.policies.limits import EXTRA_FOLLOWER_START_DELAY_SECONDS
 from raylite.policies.quorum import Member, Members
@@ -293,6 +296,24 @@ def test_ray_restarts_an_actor_on_its_node_or_else_on_a_held_one(monkeypatch):
     assert len(first) == 1
     assert rest == [{"w0", "w1", "w2", "w3", "w4"}]
     assert choices(node="w3")[0] == {"w3"}
+
+
+@pytest.mark.parametrize("kind", ["primary", "replica", "host"])
+def test_ray_gets_only_nodes_in_the_allowed_regions(monkeypatch, kind):
+    cluster = Cluster(monkeypatch, [*workers(2), Node("e0", "weur"), Node("e1", "weur")])
+    ray_cluster = RayCluster(SETTINGS, mock.Mock())
+    monkeypatch.setattr(ray_cluster, "_start_actor", start_actor := mock.AsyncMock())
+    entry = DatabaseEntry("id", "shop", FIRST_MEMBERS, "weur", (), "auto", 0, allowed_regions=("weur",))
+    start = {
+        "primary": lambda: ray_cluster.start_primary(primary_or_replica_config(entry, "primary:shop")),
+        "replica": lambda: ray_cluster.start_replica(entry, "weur"),
+        "host": lambda: ray_cluster.start_host("host:weur:0:weur", "weur"),
+    }[kind]
+    asyncio.run(start())
+    assert set(re.findall(r"\b[ew]\d\b", str(start_actor.await_args.args[2]))) == {"e0", "e1"}
+    cluster.lose("e0", "e1")
+    with pytest.raises(Unreachable, match="must stay in weur"):
+        asyncio.run(start())
 
 
 def test_start_without_a_usable_node_names_the_label(monkeypatch):

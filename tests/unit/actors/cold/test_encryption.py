@@ -71,6 +71,34 @@ def test_cut_reordered_renamed_and_plain_objects_are_detected(raw):
             opened(raw).read(NAME)
 
 
+def test_no_nonce_or_data_key_is_used_twice(raw):
+    for database in "ab":
+        opened(raw).put(f"databases/{database}/log/x", bytes(3 * BLOCK_BYTES))
+    objects = [raw.read(one.name) for one in raw.list("databases")]
+    assert (
+        len({data[start + 8 :][:12] for data in objects for start in range(0, len(data), BLOCK_BYTES + 36)})
+        == 8
+    )
+    (operator_key,) = keys.load_operator_keys().values()
+    assert (
+        len(
+            {
+                keys.decrypt(operator_key, raw.read(one.name), one.name.encode(), "")
+                for one in raw.list("keys")
+            }
+        )
+        == 2
+    )
+
+
+def test_a_data_key_cannot_be_given_to_another_database(raw):
+    opened(raw).put(NAME, b"secret")
+    (wrapped,) = raw.list("keys")
+    raw.put(wrapped.name.replace("/a/", "/b/"), raw.read(wrapped.name))
+    opened(raw).put("databases/b/log/x", b"")
+    assert raw.read("databases/b/log/x")[:8] != raw.read(NAME)[:8]
+
+
 @pytest.mark.parametrize("held", [(), (NEW,)])
 def test_a_missing_or_wrong_key_is_no_corruption_and_writes_nothing(raw, use_keys, held):
     opened(raw).put(NAME, b"secret")
