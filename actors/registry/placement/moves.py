@@ -216,7 +216,7 @@ class DatabaseMover:
         """Move an active database's primary to the region `seen.moving_to`, and wait until it is open.
 
         The destination downloads the database first. Raises an `Error` if the move must be tried again, for example
-        because a transaction stays open.
+        because an import is running.
         """
         actor, group = primary_actor_name(seen.name), HostGroup(seen.moving_to, seen.allowed_regions)
         source = (await self._cluster.actor_process_state(seen.primary_host_actor or actor)).node
@@ -244,10 +244,7 @@ class DatabaseMover:
                         self._host_pool.reserve_host_actor_slot(actor, group, node)
                     )
                     moved = moved.with_host_actor_assignments(entry.hosts_by_actor | {actor: host})
-                if not await self._drain_primary_queries(entry):
-                    raise Unreachable(
-                        actor, "the move waits for an open transaction, a cursor or a long query"
-                    )
+                await self._drain_primary_with_retries(entry, limits.DRAIN_TRANSACTION_SECONDS)
                 moved = await self._database_entry_store.commit_entry(moved)
             if not moved.primary_host_actor:
                 await self._actor_reconciler.relocate_dedicated_actor(moved, actor, "", node)

@@ -10,6 +10,7 @@ from tests.simulation.system.helpers import core_of, insert, rows, until, used
 from tests.simulation.system.residency import check_stays_in, created, regions_with_marker, retried
 from tests.simulation.system.system import REGIONS
 
+from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, InvalidName, NotAllowed, OutcomeUnknown
 from raylite.policies.features.usage import statement_label
@@ -140,9 +141,9 @@ def test_the_destination_has_the_file_before_the_switch_and_an_open_transaction_
             mover = system.service("registry")._relocator
             mover._move_followers = lambda entry: asyncio.sleep(0)
             moving = asyncio.ensure_future(database.move("weur"))
-            while "open transaction" not in (await database.info()).move_problem:
+            for _ in range(int(limits.DRAIN_TRANSACTION_SECONDS) - 2):
                 await rows(tx)
-                await asyncio.sleep(0.5)
+                await asyncio.sleep(1)
             files = system.directory.glob(f"*/databases/{database.asker.database_id}/primary/*/database")
             assert {system.nodes[one.parts[-6]].region for one in files} == {"enam", "weur"}
         await moving

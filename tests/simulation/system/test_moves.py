@@ -10,6 +10,7 @@ from itertools import count
 
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.residency import created as created_in
 from tests.simulation.system.test_draining import NODE, drained, hibernate, populated
 from tests.simulation.system.test_placement import ask, created
 
@@ -18,7 +19,9 @@ from raylite.actors.features.files.imports import ImportJob
 from raylite.actors.platform.machine import wall_seconds
 from raylite.actors.primary.restore_job import RestoreJob
 from raylite.policies import limits
-from raylite.policies.errors import DrainIncomplete, OutcomeUnknown, TransactionLost
+from raylite.policies.config import Config
+from raylite.policies.errors import CursorLost, DrainIncomplete, OutcomeUnknown, TransactionLost
+from raylite.policies.placement.location import LocationRequest
 from raylite.router.features.files.transfer import importing
 from raylite.router.features.files.transfer.common import TransferRequestSender
 
@@ -429,6 +432,25 @@ def test_import_starts_again_if_its_primary_stops_during_the_upload(tmp_path):
         assert await rows(database) == [1]
 
     used(use)
+
+
+@pytest.mark.filterwarnings("ignore:Database .* cannot survive")
+@pytest.mark.parametrize("placement", ["shared", "dedicated"])
+def test_open_cursor_delays_a_move_between_regions_only_briefly(placement):
+    async def use(system, driver):
+        limits.CURSOR_BATCH_BYTES, limits.CURSOR_FREE_BYTES = 256, 0
+        database = await created_in(driver, "shop", LocationRequest())
+        await database.move("enam")
+        numbers = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 999) SELECT n FROM c"
+        async with await database.prepare(numbers).stream() as stream:
+            began = system.loop.now
+            async with asyncio.timeout(3 * limits.DRAIN_TRANSACTION_SECONDS):
+                await database.move("weur")
+            assert system.loop.now - began >= limits.DRAIN_TRANSACTION_SECONDS
+            with pytest.raises(CursorLost):
+                [batch async for batch in stream]
+
+    used(use, config=Config(placement=placement), resident=True)
 
 
 def test_export_of_a_table_starts_again_after_a_crash(tmp_path):
