@@ -6,7 +6,7 @@ A wrong guess costs time, but cannot change a result.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -14,10 +14,12 @@ from raylite.policies import limits
 from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.query import Mode, Query, Rows, Statement
 from raylite.policies.sql.fingerprints import fingerprint
-from raylite.policies.sql.tokens import statement_type_keyword
+from raylite.policies.sql.tokens import first_word, statement_type_keyword
 
 _POSSIBLY_READ_ONLY_QUERY_MODES: Final = (Mode.RUN, Mode.BATCH)
 _READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "PRAGMA"})
+_DML_KEYWORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE"})
+_MAX_SCANNED_CHARACTERS: Final = 64 << 10
 _COUNT_CALL_PATTERN: Final = re.compile(r"""\bcount["`\]]?\s*(?:\(|--|/\*)""", re.IGNORECASE)
 """Matches every call of count(), even with a quoted name or a comment after the name. A false match is harmless."""
 
@@ -28,14 +30,28 @@ def looks_like_read(query: Query) -> bool:
     """Return whether the query should be tried on a read-only connection first. Only SQLite knows if it writes."""
     if query.transaction or query.mode not in _POSSIBLY_READ_ONLY_QUERY_MODES:
         return False
-    for statement in query.statements:
-        sql = statement.sql
-        is_short = len(sql) <= limits.MAX_SQL_CHARACTERS_IN_STATS
-        if (
-            _cached_statement_keyword(sql) if is_short else statement_type_keyword(sql)
-        ) not in _READ_KEYWORDS:
+    for keyword in statement_keywords(query.statements):
+        if keyword is not None and keyword not in _READ_KEYWORDS:
             return False
     return True
+
+
+def statement_keywords(statements: Iterable[Statement]) -> Iterator[str | None]:
+    """Yield the keyword of each statement, or None if finding it would block the event loop for long.
+
+    A WITH clause takes a Python step for each parenthesis, so only the start of a query's SQL is scanned.
+    """
+    left = _MAX_SCANNED_CHARACTERS
+    for statement in statements:
+        sql = statement.sql
+        if len(sql) > left:
+            word = first_word(sql[:left])
+            yield word if word in _DML_KEYWORDS else None
+        elif len(sql) > limits.MAX_SQL_CHARACTERS_IN_STATS:
+            yield statement_type_keyword(sql)
+        else:
+            yield _cached_statement_keyword(sql)
+        left = max(0, left - len(sql))
 
 
 class FastStatementCache:

@@ -11,7 +11,7 @@ import msgspec
 from raylite.policies.errors import PartlyApplied, StatementError
 from raylite.policies.errors.base import omit_write_outcome
 from raylite.policies.query import Answer, Mode, Rows, Statement, Value, error_from_failure
-from raylite.policies.sql.tokens import statement_type_keyword
+from raylite.policies.sql.hints import statement_keywords
 from raylite.router.execution import frames, previews
 from raylite.router.execution.json_encoding import make_json_encodable
 from raylite.router.execution.records import Record, record_class_for_columns
@@ -293,7 +293,7 @@ def response_or_raise(
         return TimedQueryResponse(reply.answer, reply.attempts, reply.round_trip_ms)
     error = error_from_failure(reply.answer)
     if mode in (Mode.RUN, Mode.BATCH) and all(
-        statement_type_keyword(one.sql) in ("SELECT", "VALUES", "EXPLAIN") for one in statements
+        keyword in ("SELECT", "VALUES", "EXPLAIN") for keyword in statement_keywords(statements)
     ):
         omit_write_outcome(error)
     raise error

@@ -32,7 +32,8 @@ from raylite.policies.hrana.values import decode_values
 from raylite.policies.query import Answer, Mode, Query, Rows, Statement, Value
 from raylite.policies.session import initial_session_state
 from raylite.policies.sql.description import DESCRIBE_SQL, Description, parameter_names
-from raylite.policies.sql.tokens import first_word, statement_type_keyword, tokens
+from raylite.policies.sql.hints import statement_keywords
+from raylite.policies.sql.tokens import first_word, tokens
 from raylite.router.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
 from raylite.router.execution.parameters import build_validated_statement
 from raylite.router.execution.results import response_or_raise
@@ -107,7 +108,7 @@ class _PrimaryTransaction:
 
     async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
         if self._is_read_only and any(
-            statement_type_keyword(one.sql) not in _READ_ONLY_TRANSACTION_KEYWORDS for one in statements
+            one not in (*_READ_ONLY_TRANSACTION_KEYWORDS, None) for one in statement_keywords(statements)
         ):
             raise StatementError(_WRITE_REFUSED, apsw.SQLITE_READONLY)
         if self._unsent_pragmas:
@@ -298,7 +299,7 @@ class Stream:
 
     def _needs_pragmas(self, statements: Sequence[Statement]) -> bool:
         return bool(self._may_write and self._pragmas.changed_pragma_sql_by_name) and any(
-            statement_type_keyword(one.sql) not in (*READ_KEYWORDS, "VACUUM") for one in statements
+            one not in (*READ_KEYWORDS, "VACUUM") for one in statement_keywords(statements)
         )
 
     def _run_pragma(self, sql: str, settings: PragmaSettings) -> Rows | None:

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from raylite.policies.query import Mode, Query, Rows, Statement, StatementMeta
-from raylite.policies.sql.hints import FastStatementCache, looks_like_read
+from raylite.policies.sql.hints import FastStatementCache, looks_like_read, statement_keywords
 
 
 def query(*texts: str, mode: Mode = Mode.RUN, transaction: bytes = b"") -> Query:
@@ -87,3 +87,17 @@ def test_oldest_hint_is_evicted() -> None:
     for column in "abc":
         record(hints, f"SELECT {column}", 0.1)
     assert [is_fast(hints, f"SELECT {column}") for column in "abc"] == [False, True, True]
+
+
+def test_only_the_start_of_a_long_query_is_scanned():
+    rows = "(1), " * 8000
+    long_with, long_insert = (
+        f"WITH v AS (VALUES {rows}(1)) DELETE FROM t",
+        f"INSERT INTO t VALUES {rows * 2}(1)",
+    )
+
+    def keywords(*sqls):
+        return [*statement_keywords(map(Statement, sqls))]
+
+    assert keywords("SELECT 1", long_with, long_with, "DELETE FROM t") == ["SELECT", "DELETE", None, None]
+    assert keywords(long_insert) == ["INSERT"]
