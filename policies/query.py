@@ -77,6 +77,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
             each table. Unlike the parts of a compound SELECT, the tables can have any numbers of columns.
         switched_pragmas: For DROP and ALTER, the PRAGMAs that have the opposite of their default value while this
             statement runs: `foreign_keys`, `legacy_alter_table` or both.
+        max_values: The most values that the query's results may have from here on, or 0. A cursor counts each batch.
     """
 
     sql: str
@@ -87,6 +88,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
     is_own: bool = False
     tables: tuple[str, ...] = ()
     switched_pragmas: tuple[str, ...] = ()
+    max_values: int = 0
 
 
 class LongPollOptions(msgspec.Struct, frozen=True, array_like=True):

@@ -131,13 +131,13 @@ class ResultBatcher:
     ) -> None:
         counted, batch = self._query_tracer.result_limits, list[Row]()
         count_row = counted.count_row_against_limits
-        counted.rows = counted.used_bytes = 0
+        counted.rows = counted.values = counted.used_bytes = 0
         try:
             for row in rows:
                 if counted.rows >= max_rows or counted.used_bytes >= max_bytes:
                     self._query_tracer.deadline.raise_if_expired_or_interrupted(boottime())
                     sink.store_next_batch(batch, is_last=False)
-                    batch, counted.rows, counted.used_bytes = [], 0, 0
+                    batch, counted.rows, counted.values, counted.used_bytes = [], 0, 0, 0
                 batch.append(row)
                 count_row(row)
         except apsw.InterruptError:

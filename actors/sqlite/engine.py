@@ -1007,6 +1007,8 @@ class Engine:
         for statement in query.statements:
             if statement.is_own:
                 self.query_tracer.result_limits.relax_limits_to_defaults()
+            if statement.max_values:
+                self.query_tracer.result_limits.max_values = statement.max_values
             if statement.batch_bytes and query.mode is Mode.RUN:
                 self.query_tracer.first_row_batch_selector = partial(
                     self._result_batcher.yield_first_batch, statement

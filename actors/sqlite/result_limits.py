@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from typing import Final
 
@@ -36,6 +37,7 @@ class ResultSizeLimiter:
     Attributes:
         rows: The number of rows so far.
         used_bytes: The size of the results so far.
+        values, max_values: The number of values so far, and the current query's limit.
         is_value_size_limit_lowered: Whether SQLITE_LIMIT_LENGTH is lowered, so that a row with many
             columns fits in memory.
     """
@@ -43,14 +45,16 @@ class ResultSizeLimiter:
     def __init__(self, connection: Connection, deadline: QueryDeadline, config: Config) -> None:
         self._connection, self._query_deadline, self._config = connection, deadline, config
         self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
-        self.rows = self.used_bytes = self._column_name_bytes_per_row = 0
+        self.rows = self.values = self.used_bytes = self._column_name_bytes_per_row = 0
+        self.max_values = sys.maxsize
         self._applies_d1_limits = self.is_value_size_limit_lowered = False
 
     def reset_for_new_query(self) -> None:
         """Reset the counts for a new query."""
         if self.is_value_size_limit_lowered:  # the previous query failed before it returned rows
             self.restore_value_size_limit()
-        self.rows = self.used_bytes = self._column_name_bytes_per_row = 0
+        self.rows = self.values = self.used_bytes = self._column_name_bytes_per_row = 0
+        self.max_values = sys.maxsize
         self._max_rows, self._max_bytes, self._applies_d1_limits = (
             self._config.result_rows,
             self._config.result_bytes,
@@ -60,7 +64,9 @@ class ResultSizeLimiter:
     @property
     def is_exceeded(self) -> bool:
         """Whether the results so far have too many rows or bytes."""
-        return self.rows > self._max_rows or self.used_bytes > self._max_bytes
+        return (
+            self.rows > self._max_rows or self.used_bytes > self._max_bytes or self.values > self.max_values
+        )
 
     def max_batch_rows_and_bytes(self, batch_bytes: int) -> tuple[int, int]:
         """Return the row count and the size in bytes at which a cursor's batch of rows is full.
@@ -74,6 +80,7 @@ class ResultSizeLimiter:
         """Subtract these rows from the result's row and byte counts, because their statement will be run again."""
         for row in rows:
             self.rows -= 1
+            self.values -= len(row)
             self.used_bytes -= estimate_row_bytes(row) + self._column_name_bytes_per_row
 
     def relax_limits_to_defaults(self) -> None:
@@ -127,12 +134,17 @@ class ResultSizeLimiter:
     def count_row_against_limits(self, row: Row) -> None:
         """Add a row to the result's row and byte counts. Interrupt the statement if either exceeds its limit."""
         self.rows += 1
+        self.values += len(row)
         self.used_bytes += estimate_row_bytes(row) + self._column_name_bytes_per_row
         if self.used_bytes > self._max_bytes:
             self._query_deadline.interrupt(self._too_large_error())
         elif self.rows > self._max_rows:
             self._query_deadline.interrupt(
                 LimitExceeded("the result", self.rows, self._max_rows, "rows", _RESULT_LIMIT_ADVICE)
+            )
+        elif self.values > self.max_values:
+            self._query_deadline.interrupt(
+                LimitExceeded("the result", self.values, self.max_values, "values", _RESULT_LIMIT_ADVICE)
             )
 
     def restore_value_size_limit(self) -> None:
