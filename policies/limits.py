@@ -300,18 +300,22 @@ DEFAULT_HTTP_GATEWAY_PORT = 8787
 """Default port of a gateway."""
 HTTP_BODY_BYTES = 32 << 20
 """Maximum size of a request body."""
+HTTP_BODY_BYTES_PER_CONTAINER = 24
+"""A request body may have one JSON array or object for this much of its size limit."""
 HTTP_BODY_SECONDS = 30.0
 """Time that a client has to send a request body."""
 HTTP_SENDING_SECONDS = 120.0
 """Time after which the gateway drops a client that has stopped reading its response."""
 HTTP_REQUESTS = 512
-"""Maximum number of requests in flight at one gateway. One client may use half. More get status 503."""
-HTTP_HELD_BYTES = 1 << 30
-"""Maximum size of the responses that clients have not read yet. Above it, the gateway refuses requests."""
+"""Maximum number of requests in flight at one gateway. One client may use half."""
+HTTP_MEMORY_BYTES = 2 << 30
+"""Maximum memory for one gateway's request bodies, results and responses. One client may use half."""
+HTTP_TURN_SECONDS = 30.0
+"""Time that a step of a request waits for its client's share of the gateway's time."""
 HTTP_STRANGERS = 32
 """Maximum number of distinct unknown tokens that wait for validation. Further requests get status 429."""
-MAX_RATE_LIMITER_CLIENTS = 10_000
-"""Maximum number of clients whose request rates a gateway with a rate limit tracks."""
+HTTP_CLIENTS = 10_000
+"""Maximum number of clients whose request rates and CPU time a gateway tracks."""
 MAX_GATEWAY_CACHED_ROUTERS = 10_000
 """Maximum number of databases whose routers a gateway caches. A router remembers which statements only read."""
 HTTP_SHUTDOWN_SECONDS = 30
@@ -332,28 +336,34 @@ HTTP_PAGE = 1000
 """Default page size when listing databases."""
 HTTP_PAGE_MOST = 10_000
 """Maximum page size when listing databases."""
-HTTP_TRANSFERS = 16
-"""Maximum number of exports, and of imports, that one gateway keeps, including files that await download."""
+HTTP_TRANSFERS = 64
+"""Maximum number of imports and exports at one gateway, with the files that await download. One client may use half."""
+HTTP_CLIENT_EXPORTS = 1
+"""Number of one client's exports that a gateway runs at a time. The others wait."""
 HTTP_SPOOL_BYTES = 20 << 30
-"""Total size of a gateway's import and export files above which it starts no new transfer."""
+"""Disk space for one gateway's import and export files. A client that uses half can start no new transfer."""
 HTTP_UPLOAD_BYTES = 5 << 30
 """Maximum size of a file imported over HTTP, as in D1."""
 HTTP_POLL_SECONDS = 60.0
 """Time without a poll after which the gateway aborts an unfinished export."""
 HTTP_FILE_SECONDS = 3600.0
 """Time that an upload may take, and that the gateway keeps an unused import or export file."""
-HTTP_STREAMS = 1024
-"""Maximum number of open event streams at one gateway. One token may use half. More get status 429."""
+HTTP_STREAMS = 2048
+"""Maximum number of event streams, and of long polls by URL, at one gateway. One client may use half."""
+HTTP_KEEPALIVE_SECONDS = 75
+"""Time after which a gateway closes an idle connection. A load balancer must close its own earlier."""
 HTTP_HEARTBEAT_SECONDS = 15.0
 """Time without an event after which the gateway sends a comment, so that proxies keep the stream open."""
 HRANA_BODY_BYTES = 128 << 20
 """Maximum size of a request to a database's URL, as JSON. A `read` token has the limit of other request bodies."""
 HRANA_RESPONSE_BYTES = 64 << 20
 """Size of a pipeline's results above which its remaining statements do not run."""
+HRANA_RESULT_VALUES = 8_000_000
+"""Maximum number of values in the results of one query by URL. A cursor or `stream()` has no such limit."""
 HRANA_STEPS = 20_000
 """Maximum number of requests in a pipeline, and of statements in a libSQL driver's batch or script."""
 HRANA_STREAMS = 4096
-"""Maximum number of libSQL connections at one gateway. One token may use half, and then loses its oldest idle one."""
+"""Maximum number of libSQL connections at one gateway. One client may use half, and then loses its oldest idle one."""
 HRANA_IDLE_SECONDS = 900.0
 """Time without a request after which a libSQL connection expires."""
 HRANA_STORED_STATEMENTS = 256
@@ -363,7 +373,7 @@ HRANA_STORED_CHARACTERS = 250_000
 URL_CLIENT_QUERIES = 64
 """Number of queries that a Python client sends to one database's URL at a time. Further ones wait in the client."""
 URL_KEEPALIVE_SECONDS = 4.0
-"""Time for which a Python client reuses an idle HTTP connection. A gateway closes it after 5 s."""
+"""Time for which a Python client reuses an idle HTTP connection. Gateways before 0.4 close it after 5 s."""
 D1_SQL_BYTES = 100_000
 """Maximum length of one statement sent over HTTP, as in D1."""
 D1_RESULT_BYTES = 32 << 20
@@ -376,6 +386,8 @@ TOKENS = 10_000
 """Maximum number of API tokens."""
 TOKENS_SECONDS = 2.0
 """Time within which a gateway learns of a new or revoked token."""
+ACCESS_RECHECK_SECONDS = 1.0
+"""Interval at which a gateway checks the access of a long request again, before the request's next step."""
 
 # Routing
 ROUTING_LATENCY_TIE_MS = 5.0

@@ -5,6 +5,7 @@ They use no state of a stream, so any gateway can serve any of them.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -126,6 +127,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
             Statement(
                 one.sql, decode_values(one.args), tuple(map(decode_values, one.arg_rows)),
                 min(one.batch_bytes, limits.CURSOR_BATCH_BYTES), one.raw_text, one.internal, one.tables,
+                max_values=limits.HRANA_RESULT_VALUES,
             )
             for one in self.stmts
         ]  # fmt: skip
@@ -158,11 +160,11 @@ class QueryResult(msgspec.Struct):
     size_after: int
 
     @classmethod
-    def from_rows(cls, result: Rows) -> QueryResult:
-        """Encode a statement's result."""
+    def from_rows(cls, result: Rows, rows: Any) -> QueryResult:
+        """Encode a statement's result. `rows` are its rows as Hrana's values, or as encoded JSON."""
         meta = result.meta
         return cls(
-            encode_columns(result.columns, result.declared_types), [*map(encode_values, result.rows)],
+            encode_columns(result.columns, result.declared_types), rows,
             meta.own_changes, str(meta.last_row_id), meta.duration_ms, meta.rows_read, meta.rows_written,
             meta.changes, meta.changed_db, meta.size_after,
         )  # fmt: skip
@@ -192,10 +194,10 @@ class QueryResponse(msgspec.Struct, tag="raylite_query", omit_defaults=True):
     has_deferred_violation: bool = False
 
     @classmethod
-    def from_answer(cls, answer: Answer) -> QueryResponse:
-        """Encode an answer."""
+    def from_answer(cls, answer: Answer, results: list[QueryResult]) -> QueryResponse:
+        """Encode an answer, given its encoded results."""
         return cls(
-            [*map(QueryResult.from_rows, answer.results)], answer.bookmark, answer.served_by, answer.region,
+            results, answer.bookmark, answer.served_by, answer.region,
             answer.primary, answer.wrote, answer.cursor, answer.next_poll_bookmark,
             has_deferred_violation=answer.has_deferred_violation,
         )  # fmt: skip
@@ -248,13 +250,19 @@ class Transfer(msgspec.Struct, tag="raylite_transfer", omit_defaults=True):
     seconds: _Seconds = 0.0
 
     @classmethod
-    def from_message(cls, message: msgspec.Struct | None, actor: str = "", seconds: float = 0.0) -> Transfer:
-        """Encode a request or response."""
+    def from_message(
+        cls,
+        message: msgspec.Struct | None,
+        actor: str = "",
+        seconds: float = 0.0,
+        results: Sequence[QueryResult] = (),
+    ) -> Transfer:
+        """Encode a request or response, given the encoded results of an import."""
         if message is None:
             return cls()
         fields = msgspec.structs.asdict(message)
-        results = [*map(QueryResult.from_rows, fields.pop(_RESULTS_FIELD, ()))]
-        return cls(_TRANSFER_KINDS[type(message)], fields, results, actor, seconds)
+        fields.pop(_RESULTS_FIELD, None)
+        return cls(_TRANSFER_KINDS[type(message)], fields, [*results], actor, seconds)
 
     def to_message(self) -> msgspec.Struct | None:
         """Decode the message, and ignore unknown fields. Raise `ParameterError` if it is malformed."""

@@ -20,7 +20,6 @@ from raylite.actors.service.metrics import MetricSample
 from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.system import Settings
-from raylite.policies.tokens import Scope as TokenScope
 from raylite.policies.tokens import Token
 from raylite.router.client import api
 from raylite.router.client.process import process
@@ -29,11 +28,12 @@ from raylite.router.client.runtime import Runtime, client_region
 from raylite.router.gateway.databases import GatewayDatabaseManager
 from raylite.router.gateway.embedded import LazyApplication
 from raylite.router.hrana.routes import HranaRoutes
+from raylite.router.http.access import Access, Operation
 from raylite.router.http.application import application
 from raylite.router.http.envelope import success_response
 from raylite.router.http.gate import AdmissionMiddleware
 from raylite.router.http.origins import checked_origins, with_cors_headers
-from raylite.router.http.ports import AllowAllAuthorizer, Authorizer, authorize
+from raylite.router.http.ports import AllowAllAuthorizer, Authorizer
 from raylite.router.http.tokens import TokenAuthorizer
 
 
@@ -87,7 +87,7 @@ async def hosted(
             )
 
         async def metrics(request: Request) -> Response:
-            if await authorize(authorizer, request, TokenScope.READ, "") is None:
+            if not await Access(request, authorizer, "").permits(Operation.METRICS):
                 return PlainTextResponse(
                     "/metrics requires a token with read access to all databases.\n", 401
                 )
@@ -102,7 +102,7 @@ async def hosted(
         app.add_api_route("/ready", ready, include_in_schema=False)
         app.add_api_route("/metrics", metrics, include_in_schema=False)
         yield with_cors_headers(
-            AdmissionMiddleware(app, rate, local=is_open, allowed_origins=origins), origins
+            AdmissionMiddleware(app, authorizer, rate, local=is_open, allowed_origins=origins), origins
         )
 
 

@@ -7,10 +7,16 @@ import secrets
 from collections.abc import AsyncGenerator, Hashable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
 
 from raylite.policies import limits
+from raylite.policies.shares import Hold
 from raylite.router.hrana.stream import Stream
-from raylite.router.http.reading import RejectedRequest
+from raylite.router.http.budget import Client
+from raylite.router.http.reading import RejectedRequest, rejecting
+
+_MAX_BYTES_PER_CHARACTER: Final = 4
 
 
 class StreamExpired(RejectedRequest):
@@ -29,14 +35,15 @@ class OpenStream:
     """A stream, and who may continue it.
 
     Attributes:
-        client: Whose share of the limit the stream uses.
         owner: The credentials, access and database, which every request of the stream must repeat.
+        slot, memory: Count the stream, and the SQL that it stores, in its client's budget.
         lock: Held during a request. A cursor reveals the next baton before it has finished.
     """
 
     stream: Stream
-    client: str
     owner: Hashable
+    slot: Hold
+    memory: Hold
     baton: str = ""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     expiry: asyncio.TimerHandle | None = None
@@ -47,28 +54,21 @@ class StreamTable:
 
     def __init__(self) -> None:
         self._by_baton: dict[str, OpenStream] = {}
-        self._by_client: dict[str, dict[OpenStream, None]] = {}  # least recently used first
 
-    def add(self, stream: Stream, client: str, owner: Hashable) -> OpenStream:
-        """Register a new stream. At a limit, close the client's oldest idle stream, because drivers abandon many."""
-        own = self._by_client.get(client, {})
-        if len(self._by_baton) >= limits.HRANA_STREAMS or 2 * len(own) >= limits.HRANA_STREAMS:
-            idle = next((one for one in own if one.stream.is_autocommit and not one.lock.locked()), None)
-            if idle is None:
-                raise RejectedRequest(
-                    429,
-                    f"too many streams are open. A gateway serves {limits.HRANA_STREAMS:,}, and one client may use "
-                    "half of them. Nothing was run. Close a connection, or try again later.",
-                )
-            self._close(idle)
-        return self._issue_baton(OpenStream(stream, client, owner))
+    def add(self, stream: Stream, client: Client, owner: Hashable) -> OpenStream:
+        """Register a new stream. The budget closes idle streams to make room, because drivers abandon many."""
+        with rejecting(429):
+            slot = client.budget.hrana_streams.take(client.name)
+        entry = OpenStream(stream, owner, slot, Hold(client.budget.memory, client.name))
+        entry.slot.evict = entry.memory.evict = partial(self._evict, entry)
+        return self._issue_baton(entry)
 
     def redeem(self, baton: str, owner: Hashable) -> OpenStream:
         """Return a baton's stream, and replace the baton."""
         entry = self._by_baton.get(baton)
         if entry is None or entry.owner != owner:
             raise StreamExpired
-        self._forget(entry)
+        del self._by_baton[baton]
         return self._issue_baton(entry)
 
     @asynccontextmanager
@@ -95,6 +95,10 @@ class StreamTable:
             if entry.stream.is_closed:
                 self._forget(entry)
             else:
+                entry.slot.add(0)  # the least recently used stream is evicted first
+                entry.memory.add(
+                    _MAX_BYTES_PER_CHARACTER * entry.stream.stored_characters - entry.memory.amount
+                )
                 loop = asyncio.get_running_loop()
                 entry.expiry = loop.call_later(limits.HRANA_IDLE_SECONDS, self._close, entry)
 
@@ -106,8 +110,12 @@ class StreamTable:
     def _issue_baton(self, entry: OpenStream) -> OpenStream:
         entry.baton = secrets.token_urlsafe(32)
         self._by_baton[entry.baton] = entry
-        self._by_client.setdefault(entry.client, {})[entry] = None
         return entry
+
+    def _evict(self, entry: OpenStream, force: bool) -> bool:
+        if is_evicted := not entry.lock.locked() and (force or entry.stream.is_autocommit):
+            self._close(entry)
+        return is_evicted
 
     def _close(self, entry: OpenStream) -> None:
         self._forget(entry)
@@ -116,7 +124,6 @@ class StreamTable:
     def _forget(self, entry: OpenStream) -> None:
         if entry.expiry is not None:
             entry.expiry.cancel()
-        if self._by_baton.pop(entry.baton, None) is not None:
-            del self._by_client[entry.client][entry]
-            if not self._by_client[entry.client]:
-                del self._by_client[entry.client]
+        self._by_baton.pop(entry.baton, None)
+        entry.slot.release()
+        entry.memory.release()

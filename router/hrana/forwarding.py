@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import partial
-from typing import Final
+from typing import Final, cast
 
-import msgspec
-from starlette.requests import Request
+from msgspec.structs import replace
 
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.cursor import CursorBatch, CursorRequest
-from raylite.policies.errors import DatabaseNotFound, NotAllowed, ParameterError, Unauthorized, Unreachable
+from raylite.policies.errors import DatabaseNotFound, NotAllowed, ParameterError, Unreachable
 from raylite.policies.features import transfer as t
 from raylite.policies.hrana import extension as x
 from raylite.policies.query import (
@@ -24,16 +23,21 @@ from raylite.policies.query import (
     Failure,
     Mode,
     Query,
+    Rows,
     error_from_failure,
 )
 from raylite.policies.sql.validation import validate_query
-from raylite.policies.tokens import Scope
-from raylite.router.hrana.responses import encoding_cost_bytes
+from raylite.router.features.feed.reader import FEED_PAGE_QUERY_SQL
+from raylite.router.hrana.responses import encode_rows
+from raylite.router.http.access import Access, Operation
 from raylite.router.http.guard import write_audit_record_on_exit
-from raylite.router.http.ports import Authorizer, TargetDatabase, authorize, identify
-from raylite.router.http.reading import bearer_token, run_in_thread_if_large
+from raylite.router.http.ports import TargetDatabase
+from raylite.router.http.reading import bearer_token
+from raylite.router.http.results import encode_results
 
 _READ_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY, Mode.SCRIPT)
+_BYTES_PER_PART_BYTE: Final = 3
+"""The memory that a byte of a cursor's batch or of an export takes, as itself and as base64."""
 _AUDIT_ACTIONS: Final = {
     t.StartExportRequest: "export",
     t.StartImportUploadRequest: "upload",
@@ -43,14 +47,10 @@ _AUDIT_ACTIONS: Final = {
 
 @dataclass(frozen=True)
 class Forwarder:
-    """Forwards for one authorized HTTP request. The URL has `name`, and the authorizer returned `admitted_name`."""
+    """Forwards for one HTTP request that may query the database."""
 
-    request: Request
-    authorizer: Authorizer
-    name: str
-    admitted_name: str
+    access: Access
     target: TargetDatabase
-    may_write: bool
 
     async def respond(self, message: x.ExtensionRequest) -> x.ExtensionResponse | Failure:
         """Return the response, or the failure that the database's actor reported."""
@@ -58,17 +58,28 @@ class Forwarder:
             case x.RunQuery():
                 answer = await self._run_query(message)
                 if isinstance(answer, Answer):
-                    size = sum(encoding_cost_bytes(one.rows) for one in answer.results)
-                    return await run_in_thread_if_large(partial(x.QueryResponse.from_answer, answer), size)
+                    return x.QueryResponse.from_answer(answer, await self._encode(answer.results))
                 return x.QueryResponse(needs_writer=True) if answer == RESEND_AS_WRITE_RESPONSE else answer
             case x.Open():
                 return await self._open(message)
             case x.Transfer():
-                return x.Transfer.from_message(await self._transfer(message))
+                reply = await self._transfer(message)
+                results = reply.statement_results if isinstance(reply, t.ImportCommittedReply) else ()
+                return x.Transfer.from_message(reply, results=await self._encode(results))
             case x.Cancel():
                 transport, _ = self.target.router.transport_and_route_directory()
                 transport.cancel_query((await self._locate())[1], self._query_number(message.query_id))
                 return message
+
+    async def _encode(self, results: Sequence[Rows]) -> list[x.QueryResult]:
+        """Return the results as encoded JSON, which can stand in for them in a response."""
+        encoded = await encode_results(
+            self.access.ticket,
+            results,
+            encode_rows,
+            lambda index, rows: x.QueryResult.from_rows(results[index], rows),
+        )
+        return cast("list[x.QueryResult]", encoded)
 
     async def _open(self, message: x.Open) -> x.Opened:
         router = self.target.router
@@ -84,21 +95,25 @@ class Forwarder:
 
     async def _run_query(self, message: x.RunQuery) -> Answer | Failure:
         self._check_database(message.database_id)
-        config = self.target.router.config
-        max_seconds = config.max_query_seconds if self.may_write else config.query_seconds
+        access, config = self.access, self.target.router.config
+        may_write = access.may_write
+        max_seconds = config.max_query_seconds if may_write else config.query_seconds
 
         def decode() -> Query:
-            return _validated(message.to_query(self._query_number(message.query_id), max_seconds))
+            query = message.to_query(self._query_number(message.query_id), max_seconds)
+            return _validated(query) if may_write else _restricted_to_reads(_validated(query))
 
-        size = sum(len(one.sql) + 256 * (1 + len(one.arg_rows)) for one in message.stmts)
-        query = await run_in_thread_if_large(decode, size)
-        if query.at:  # the history has deleted rows, and its reads do not run in a child process
-            await self._require(Scope.ADMIN, "reading an earlier state")
-        if not self.may_write:
-            # An earlier attempt may have had more access, so a retry must not learn that nothing was applied.
-            if query.transaction or query.repeated or query.mode is Mode.SETTLE:
-                raise _missing_scope(Scope.WRITE, "a transaction or a write")
-            query = msgspec.structs.replace(query, key=b"", only_reads=True)
+        size = sum(
+            len(one.sql) + 32 * sum(map(len, (one.args, *one.arg_rows))) + 256 * (1 + len(one.arg_rows))
+            for one in message.stmts
+        )
+        if message.at:
+            await access.require(Operation.READ_PAST)
+        # An earlier attempt may have had more access, so a retry must not learn that nothing was applied.
+        if message.transaction or message.repeated or message.mode is Mode.SETTLE:
+            await access.require(Operation.WRITE)
+        query = await access.ticket.client.run(decode, size)
+        await access.before_step()
         try:
             return (await self.target.router.forward_query(query)).answer
         except NotAllowed as error:  # the client would take it for the primary's verdict on all attempts
@@ -110,36 +125,25 @@ class Forwarder:
             isinstance(one, int | float) and one < 0 for one in message.fields.values()
         ):
             raise ParameterError("the transfer request is malformed")
-        with await self._audit(request):
+        with self._audit(request):
             if isinstance(request, t.StartExportRequest | t.StartImportUploadRequest):
                 self._check_database(request.database_id)
-            if isinstance(request, t.StartExportRequest):  # the file's free pages have deleted rows
-                await self._require(Scope.ADMIN, "exporting a whole database by URL")
-            elif (
-                isinstance(request, t.StartImportUploadRequest)
-                and request.file_format != t.TransferFormat.ROWS
-            ):
-                await self._require(Scope.ADMIN, "an import or a migration")
-            elif not (self.may_write or isinstance(request, CursorRequest)):
-                raise _missing_scope(Scope.WRITE, "loading a table")
+            await self.access.require(_transfer_operation(request))
             if message.actor not in (await self._locate())[1]:
                 raise Unreachable(message.actor, "this actor does not serve the database now")
             seconds = min(message.seconds, config.max_query_seconds + limits.TRANSFER_PART_TIMEOUT_SECONDS)
             reply = await self.target.router.send_transfer_request(message.actor, request, seconds)
         if isinstance(reply, CursorBatch) and reply.error is not None:
             raise error_from_failure(reply.error)
+        if isinstance(reply, CursorBatch | t.ExportedFilePart):  # the client can ask for these again
+            data = reply.encoded_rows if isinstance(reply, CursorBatch) else reply.data
+            self.access.ticket.memory.grow(_BYTES_PER_PART_BYTE * len(data))
         return reply
 
-    async def _audit(self, request: t.TransferRequest) -> AbstractContextManager[None]:
+    def _audit(self, request: t.TransferRequest) -> AbstractContextManager[None]:
         if (action := _AUDIT_ACTIONS.get(type(request))) is None:
             return nullcontext()
-        who = await identify(self.authorizer, self.request)
-        return write_audit_record_on_exit(who, action, self.target.router.name)
-
-    async def _require(self, scope: Scope, what: str) -> None:
-        leave = await authorize(self.authorizer, self.request, scope, self.name)
-        if leave is None or leave.database != self.admitted_name:
-            raise _missing_scope(scope, what)
+        return write_audit_record_on_exit(self.access.ticket.who, action, self.target.router.name)
 
     def _check_database(self, database_id: str) -> None:
         if database_id != self.target.database_id:
@@ -147,13 +151,26 @@ class Forwarder:
 
     def _query_number(self, query_id: str) -> int:
         """Return the same number on every gateway. A client cannot choose it, and so cannot cancel others' queries."""
-        text = f"{self.target.database_id} {bearer_token(self.request)} {query_id}"
+        text = f"{self.target.database_id} {bearer_token(self.access.request)} {query_id}"
         return 1 << 47 | int.from_bytes(hashlib.blake2b(text.encode(), digest_size=6).digest())
 
 
-def _missing_scope(scope: Scope, what: str) -> Unauthorized:
-    advice = f"Use a token from `raylite token create --scope {scope}`."
-    return Unauthorized("the gateway", f"{what} requires the `{scope}` scope", advice)
+def _transfer_operation(request: t.TransferRequest) -> Operation:
+    if isinstance(request, CursorRequest):
+        return Operation.QUERY
+    if isinstance(request, t.StartExportRequest | t.ReadExportPartRequest):
+        return Operation.EXPORT_FILE
+    if isinstance(request, t.StartImportUploadRequest) and request.file_format != t.TransferFormat.ROWS:
+        return Operation.IMPORT
+    return Operation.LOAD  # the later requests of an import name only the random id that its start returned
+
+
+def _restricted_to_reads(query: Query) -> Query:
+    """Return a `read` token's query. Such a client cannot lift the result limits, except for a page of the feed."""
+    statements = query.statements
+    if tuple(one.sql for one in statements) != FEED_PAGE_QUERY_SQL or any(one.tables for one in statements):
+        statements = tuple(replace(one, is_own=False) if one.is_own else one for one in statements)
+    return replace(query, statements=statements, key=b"", only_reads=True)
 
 
 def _validated(query: Query) -> Query:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import aclosing, closing
+from contextlib import ExitStack, aclosing
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -14,21 +14,28 @@ import apsw
 import msgspec
 
 from raylite.policies import limits
-from raylite.policies.errors import Error, LimitExceeded, ParameterError, StatementError
+from raylite.policies.errors import (
+    Error,
+    LimitExceeded,
+    Overloaded,
+    ParameterError,
+    StatementError,
+    Unauthorized,
+)
 from raylite.policies.hrana import messages as m
-from raylite.policies.hrana.values import encode_values
-from raylite.policies.query import Rows, Value
+from raylite.policies.hrana.values import TypedValue, encode_values
+from raylite.policies.query import Rows
 from raylite.policies.sql.description import parameter_names
 from raylite.policies.sql.splitting import split_sql_statements
 from raylite.router.execution.cursors import RowBatch, ServerCursorReader
-from raylite.router.hrana.batch import after_earlier_steps, run_steps
+from raylite.router.hrana.batch import after_earlier_steps, run_statement, run_steps
 from raylite.router.hrana.stream import Executed, Stream
+from raylite.router.http.access import Access
 from raylite.router.http.error_text import error_details
-from raylite.router.http.reading import run_in_thread_if_large
+from raylite.router.http.results import EncodedJson, dropped_rows_error, encode_in_parts, encode_results
 
 Json = dict[str, object]
 
-_BYTES_PER_VALUE: Final = 32
 _ENCODER: Final = msgspec.json.Encoder()
 _UNICODE_LINE_BREAKS: Final = {one.encode(): b"\\u%04x" % ord(one) for one in "\x85\u2028\u2029"}
 """JSON permits these in strings, but some drivers would split a cursor's line there."""
@@ -45,98 +52,120 @@ def encode_error(error: Error, bookmark: str = "") -> Json:
     return {"message": str(details.to_error()), "code": code, "raylite": details}
 
 
-def encoding_cost_bytes(rows: Sequence[Sequence[Value]]) -> int:
-    """Estimate the size of some rows as JSON, from the last of them."""
-    sample = rows[-1] if rows else ()
-    sizes = (_BYTES_PER_VALUE + (len(one) if isinstance(one, str | bytes) else 0) for one in sample)
-    return len(rows) * sum(sizes)
+def encode_rows(_: Rows, rows: RowBatch) -> list[list[TypedValue]]:
+    """Convert some rows of a result to Hrana's values."""
+    return [*map(encode_values, rows)]
 
 
-class ResponseBudget:
-    """Limits the results that one pipeline holds in memory. The last result may exceed the limit."""
+class Pipeline:
+    """Runs the requests of one pipeline on its stream."""
 
-    def __init__(self) -> None:
-        self._used_bytes = 0
+    def __init__(self, stream: Stream, access: Access) -> None:
+        self._stream, self._access, self._memory = stream, access, access.ticket.memory
+        self._body_bytes = self._memory.amount
 
-    def encode(self, result: object) -> msgspec.Raw:
-        """Encode a result, and count its size."""
-        encoded = _ENCODER.encode(result)
-        self._used_bytes += len(encoded)
+    async def run(self, requests: Sequence[m.StreamRequest]) -> list[Json]:
+        """Return the result of each request. A request that fails does not stop the later ones."""
+        results = list[Json]()
+        for request in requests:
+            try:
+                if not isinstance(request, m.Close):  # a client can always give up its stream
+                    await self._access.before_step()
+                self._stream.before_request(request, requests)
+                results.append({"type": "ok", "response": await self._respond(request)})
+            except Error as error:
+                results.append({"type": "error", "error": self._encode(encode_error(error))})
+        return results
+
+    async def _respond(self, request: m.StreamRequest) -> Json:
+        stream = self._stream
+        if stream.is_closed:
+            raise ParameterError("the stream is closed")
+        response: Json = {"type": request.__struct_config__.tag}
+        match request:
+            case m.Execute(stmt):
+                self._check_memory()
+                executed = await run_statement(stream, stmt, self._access)
+                if stmt.want_rows is False:
+                    executed.rows.rows.clear()
+                (response["result"],) = await self._encode_results([executed.rows])
+            case m.RunBatch(batch):
+                response["result"] = await self._run_batch(batch.steps)
+            case m.RunSequence():
+                await self._run_sequence(stream.resolve_sql(request))
+            case m.Describe():
+                self._check_memory()
+                response["result"] = await self._describe(stream.resolve_sql(request))
+            case m.StoreSql(sql_id, sql):
+                stream.store_sql(sql_id, sql)
+            case m.CloseSql(sql_id):
+                stream.close_sql(sql_id)
+            case m.GetAutocommit():
+                response["is_autocommit"] = stream.report_autocommit()
+            case m.Close():
+                stream.close()
+        return response
+
+    async def _run_batch(self, steps: Sequence[m.Step]) -> Json:
+        results: list[object] = [None] * len(steps)
+        errors = results.copy()
+        async with aclosing(
+            run_steps(self._stream, steps, self._access, admit=self._check_memory)
+        ) as outcomes:
+            async for index, outcome in outcomes:
+                if isinstance(outcome, Error):
+                    errors[index] = self._encode(encode_error(outcome))
+                    continue
+                try:
+                    encoded = await self._encode_results([one.rows for one in outcome.values()])
+                except (
+                    Error
+                ) as error:  # the step has succeeded, so the conditions of later ones would mislead
+                    raise after_earlier_steps(error, index) from None
+                for finished, result in zip(outcome, encoded, strict=True):
+                    results[finished] = result
+        return {"step_results": results, "step_errors": errors}
+
+    async def _run_sequence(self, script: str) -> None:
+        def split() -> list[m.Step]:
+            sqls = islice(split_sql_statements(script), limits.HRANA_STEPS + 1)
+            return [m.Step(m.Stmt(sql, want_rows=False)) for sql in sqls]
+
+        steps = await self._access.ticket.client.run(split, len(script))
+        async with aclosing(run_steps(self._stream, steps, self._access)) as outcomes:
+            async for index, outcome in outcomes:
+                if isinstance(outcome, Error):
+                    raise after_earlier_steps(outcome, index)
+
+    async def _describe(self, sql: str) -> msgspec.Raw:
+        found = await self._stream.describe(sql)
+        names = await self._access.ticket.client.run(partial(parameter_names, sql), len(sql))
+        return self._encode(
+            {
+                "params": [{"name": name} for name in names],
+                "cols": m.encode_columns(found.columns, found.declared_types),
+                "is_explain": found.is_explain,
+                "is_readonly": found.is_readonly,
+            }
+        )
+
+    async def _encode_results(self, results: Sequence[Rows]) -> list[EncodedJson]:
+        def build(index: int, rows: object) -> Json:
+            one = results[index]
+            return {"cols": m.encode_columns(one.columns, one.declared_types), "rows": rows, **_counters(one)}
+
+        return await encode_results(self._access.ticket, results, encode_rows, build)
+
+    def _encode(self, value: object) -> msgspec.Raw:
+        encoded = _ENCODER.encode(value)
+        self._memory.add(len(encoded))
         return msgspec.Raw(encoded)
 
-    def check(self) -> None:
-        """Raise `LimitExceeded` if no further statement may run."""
-        if self._used_bytes > limits.HRANA_RESPONSE_BYTES:
-            raise LimitExceeded("the response", self._used_bytes, limits.HRANA_RESPONSE_BYTES, "bytes")
-
-
-async def respond(stream: Stream, request: m.StreamRequest, budget: ResponseBudget) -> Json:
-    """Run one request of a pipeline, and return its response."""
-    if stream.is_closed:
-        raise ParameterError("the stream is closed")
-    response: Json = {"type": request.__struct_config__.tag}
-    match request:
-        case m.Execute(stmt):
-            budget.check()
-            response["result"] = await _encode_result(await stream.execute(stream.bind(stmt)), stmt, budget)
-        case m.RunBatch(batch):
-            response["result"] = await _run_batch(stream, batch.steps, budget)
-        case m.RunSequence():
-            await _run_sequence(stream, stream.resolve_sql(request))
-        case m.Describe():
-            budget.check()
-            response["result"] = budget.encode(await _describe(stream, stream.resolve_sql(request)))
-        case m.StoreSql(sql_id, sql):
-            stream.store_sql(sql_id, sql)
-        case m.CloseSql(sql_id):
-            stream.close_sql(sql_id)
-        case m.GetAutocommit():
-            response["is_autocommit"] = stream.report_autocommit()
-        case m.Close():
-            stream.close()
-    return response
-
-
-async def _run_batch(stream: Stream, steps: Sequence[m.Step], budget: ResponseBudget) -> Json:
-    results: list[object] = [None] * len(steps)
-    errors = results.copy()
-    async for index, outcome in run_steps(stream, steps, admit=budget.check):
-        if isinstance(outcome, Error):
-            errors[index] = budget.encode(encode_error(outcome))
-        else:
-            results[index] = await _encode_result(outcome, steps[index].stmt, budget)
-    return {"step_results": results, "step_errors": errors}
-
-
-async def _run_sequence(stream: Stream, script: str) -> None:
-    def split() -> list[m.Step]:
-        return [m.Step(m.Stmt(sql)) for sql in islice(split_sql_statements(script), limits.HRANA_STEPS + 1)]
-
-    async with aclosing(run_steps(stream, await run_in_thread_if_large(split, len(script)))) as outcomes:
-        async for index, outcome in outcomes:
-            if isinstance(outcome, Error):
-                raise after_earlier_steps(outcome, index)
-
-
-async def _describe(stream: Stream, sql: str) -> Json:
-    found = await stream.describe(sql)
-    return {
-        "params": [{"name": name} for name in parameter_names(sql)],
-        "cols": m.encode_columns(found.columns, found.declared_types),
-        "is_explain": found.is_explain,
-        "is_readonly": found.is_readonly,
-    }
-
-
-async def _encode_result(executed: Executed, stmt: m.Stmt, budget: ResponseBudget) -> msgspec.Raw:
-    result = executed.rows
-    rows = [] if stmt.want_rows is False else result.rows
-
-    def encode() -> msgspec.Raw:
-        columns = m.encode_columns(result.columns, result.declared_types)
-        return budget.encode({"cols": columns, "rows": [*map(encode_values, rows)], **_counters(result)})
-
-    return await run_in_thread_if_large(encode, encoding_cost_bytes(rows))
+    def _check_memory(self) -> None:
+        """Raise if no further statement may run. The result of the last one that runs may exceed the limit."""
+        if (size := self._memory.amount - self._body_bytes) > limits.HRANA_RESPONSE_BYTES:
+            raise LimitExceeded("the response", size, limits.HRANA_RESPONSE_BYTES, "bytes")
+        self._memory.grow(0)
 
 
 def _counters(result: Rows) -> Json:
@@ -158,34 +187,65 @@ def encode_lines(entries: Iterable[Json]) -> bytes:
     return lines
 
 
-async def stream_cursor(stream: Stream, steps: Sequence[m.Step]) -> AsyncGenerator[bytes]:
+async def stream_cursor(stream: Stream, steps: Sequence[m.Step], access: Access) -> AsyncGenerator[bytes]:
     """Run a batch, and yield its entries. Further rows are fetched only when the caller has taken the earlier ones."""
     try:
-        async with aclosing(run_steps(stream, steps, uses_cursors=True)) as outcomes:
+        async with aclosing(run_steps(stream, steps, access, uses_cursors=True)) as outcomes:
             async for index, outcome in outcomes:
                 if isinstance(outcome, Error):
                     yield encode_lines(
                         [{"type": "step_error", "step": index, "error": encode_error(outcome)}]
                     )
                     continue
-                result, encode = outcome.rows, partial(_encode_row_entries, steps[index].stmt)
-                columns = m.encode_columns(result.columns, result.declared_types)
-                lines = encode_lines([{"type": "step_begin", "step": index, "cols": columns}])
-                lines += await encode(result.rows)
-                if outcome.partial_answer is not None:
-                    session, loop = stream.session, asyncio.get_running_loop()
-                    reader = ServerCursorReader(session.router, outcome.partial_answer, session.seconds, loop)
-                    with closing(reader):
-                        while not reader.is_complete:
+                try:
+                    async with aclosing(_stream_results(stream, steps, outcome, access)) as entries:
+                        async for lines in entries:
                             yield lines
-                            lines = await encode(await reader.next_batch())
-                yield lines + encode_lines([{"type": "step_end", **_counters(result)}])
+                except (LimitExceeded, Overloaded, Unauthorized) as error:
+                    dropped = dropped_rows_error(error, [one.rows for one in outcome.values()])
+                    raise after_earlier_steps(dropped, index) from None
     except Error as error:
         yield encode_lines([{"type": "error", "error": encode_error(error)}])
 
 
-async def _encode_row_entries(stmt: m.Stmt, rows: RowBatch) -> bytes:
-    if stmt.want_rows is False:
-        return b""
-    entries: Iterable[Json] = ({"type": "row", "row": encode_values(row)} for row in rows)
-    return await run_in_thread_if_large(partial(encode_lines, entries), encoding_cost_bytes(rows))
+async def _stream_results(
+    stream: Stream, steps: Sequence[m.Step], results: dict[int, Executed], access: Access
+) -> AsyncGenerator[bytes]:
+    """Yield the entries of the steps that one query has run. Only a step that ran alone can have a server cursor."""
+    indexes, executed = [*results], [*results.values()]
+    ends = [encode_lines([{"type": "step_end", **_counters(one.rows)}]) for one in executed]
+
+    def begin(at: int) -> bytes:
+        columns = m.encode_columns(executed[at].rows.columns, executed[at].rows.declared_types)
+        return encode_lines([{"type": "step_begin", "step": indexes[at], "cols": columns}])
+
+    with ExitStack() as stack:
+        reader = None
+        if (answer := executed[0].partial_answer) is not None:
+            session, memory = stream.session, access.ticket.memory
+            reader = ServerCursorReader(session.router, answer, session.seconds, asyncio.get_running_loop())
+            stack.callback(reader.close)
+            memory.grow(limits.CURSOR_BATCH_BYTES)  # the reader fetches one batch ahead
+            stack.callback(memory.add, -limits.CURSOR_BATCH_BYTES)
+        batches, at, unsent = [one.rows.rows for one in executed], 0, begin(0)
+        while True:
+            async with aclosing(encode_in_parts(access.ticket, batches, _encode_row_entries)) as parts:
+                async for lines in parts:
+                    if lines is not None:
+                        yield unsent + lines
+                        unsent = b""
+                        await access.check_again()
+                    elif at + 1 < len(executed):
+                        yield unsent + ends[at]
+                        at += 1
+                        unsent = begin(at)
+            if reader is None or reader.is_complete:
+                break
+            await access.before_step()
+            batch = await reader.next_batch()
+            batches = [[] if steps[indexes[0]].stmt.want_rows is False else batch]
+        yield unsent + ends[at]
+
+
+def _encode_row_entries(_: int, rows: RowBatch) -> bytes:
+    return encode_lines({"type": "row", "row": encode_values(row)} for row in rows)

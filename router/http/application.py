@@ -22,7 +22,6 @@ from raylite.router.http.binding import D1BindingRoutes
 from raylite.router.http.database_routes import DatabaseRoutes
 from raylite.router.http.endpoints import EndpointRegistry
 from raylite.router.http.envelope import error_response
-from raylite.router.http.event_stream import OpenEventStreams
 from raylite.router.http.events import EventStreamRoutes
 from raylite.router.http.exports import ExportRoutes
 from raylite.router.http.guard import EndpointGuard
@@ -80,7 +79,7 @@ def application(
     spool: Path,
     is_stopping: Callable[[], bool] = lambda: False,
 ) -> D1Application:
-    """Create the ASGI application.
+    """Create the ASGI application. It must run behind an `AdmissionMiddleware`.
 
     The end of the application's lifespan cancels exports and imports, removes their files, and ends event
     streams. A caller that mounts the application, or serves it without a lifespan, must enter
@@ -131,15 +130,14 @@ class RestApi:
     ) -> None:
         self._is_closed = False
         guard, self._import_export_directory = EndpointGuard(authorizer), ImportExportDirectory(spool_dir)
-        self._export_routes = ExportRoutes(management, guard, self._import_export_directory)
-        self._import_routes = ImportRoutes(management, guard, self._import_export_directory)
+        self._export_routes = ExportRoutes(management, self._import_export_directory)
+        self._import_routes = ImportRoutes(management, self._import_export_directory)
         endpoints = EndpointRegistry(guard)
         DatabaseRoutes(management).register(endpoints)
-        QueryRoutes(databases, authorizer).register(endpoints)
-        streams = OpenEventStreams(lambda: self._is_closed or is_stopping())
-        EventStreamRoutes(databases, authorizer, streams).register(endpoints)
+        QueryRoutes(databases).register(endpoints)
+        EventStreamRoutes(databases, lambda: self._is_closed or is_stopping()).register(endpoints)
         TimeTravelRoutes(management).register(endpoints)
-        OperationRoutes(management, guard).register(endpoints)
+        OperationRoutes(management).register(endpoints)
         self._export_routes.register(endpoints)
         self._import_routes.register(endpoints)
         GraphqlRoutes(management, guard, authorizer).register(endpoints)

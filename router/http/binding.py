@@ -21,22 +21,23 @@ from starlette.routing import Route
 from starlette.types import Receive, Send
 from starlette.types import Scope as Connection
 
+from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
+from raylite.router.http.access import Access, Operation
 from raylite.router.http.error_text import InvalidQueryRequest, query_error_text
-from raylite.router.http.ports import Authorizer, DatabaseFinder, TargetDatabase, authorize_query
+from raylite.router.http.ports import Authorizer, DatabaseFinder, TargetDatabase
 from raylite.router.http.reading import (
     RejectedRequest,
     cancel_on_disconnect,
     read_body,
-    run_in_thread_if_large,
 )
 from raylite.router.http.request_session import (
     HttpRequestDatabaseSession,
     d1_error_response_body,
-    estimate_response_bytes,
-    format_d1_results,
+    encode_d1_results,
 )
 from raylite.router.http.requests import decode_query_request_body
+from raylite.router.http.results import JsonResponse
 
 SESSION_BOOKMARK_HEADER: Final = "x-cf-d1-session-commit-token"
 DATABASE_ID_HEADER: Final = "x-d1-database-id"
@@ -87,58 +88,50 @@ class D1BindingRoutes:
     async def _handle_request(self, request: Request) -> Response:
         try:
             call = parse_d1_binding_request(request)
-            target, may_write = await self._authorize_and_find_database(request)
-            body = await read_body(request)
-            return await self._run_statements(request, call, target, body, may_write=may_write)
+            access, target, body = await self._authorize_and_read(request)
+            return await self._run_statements(access, call, target, body)
         except RejectedRequest as rejected:
             return _json_response(d1_error_response_body(rejected.error_message), rejected.http_status)
 
-    async def _authorize_and_find_database(self, request: Request) -> tuple[TargetDatabase, bool]:
-        """Return the request's database, and whether the client may write to it."""
+    async def _authorize_and_read(self, request: Request) -> tuple[Access, TargetDatabase, bytes]:
         name = request.path_params.get("database") or request.headers.get(DATABASE_ID_HEADER, "")
+        access = Access(request, self._authorizer, name)
         try:
-            leave, may_write = await authorize_query(self._authorizer, request, name)
-            if leave is None:
+            if not await access.permits(Operation.QUERY):
                 raise RejectedRequest(401, _ACCESS_DENIED_MESSAGE)
-            return await self._database_finder.find_query_target(leave.database), may_write
+            target = await self._database_finder.find_query_target(access.database)
+            body = await read_body(request, limits.HTTP_BODY_BYTES)
+            await access.check_again()
+            return access, target, body
         except (DatabaseNotFound, InvalidName) as error:
             raise RejectedRequest(404, str(error)) from error
         except Error as error:
             raise RejectedRequest(error.http_status, str(error)) from error
 
     async def _run_statements(
-        self,
-        request: Request,
-        call: D1BindingRequest,
-        target: TargetDatabase,
-        body: bytes,
-        *,
-        may_write: bool,
+        self, access: Access, call: D1BindingRequest, target: TargetDatabase, body: bytes
     ) -> Response:
         if call.url_path_action == "dump":
             return _json_response(d1_error_response_body(_DUMP_UNSUPPORTED_MESSAGE), 501)
         try:
-            groups, is_array = await run_in_thread_if_large(
+            groups, is_array = await access.ticket.client.run(
                 partial(decode_query_request_body, body), len(body)
             )
-            request_session = HttpRequestDatabaseSession(target, call.session_bookmark, may_write=may_write)
+            request_session = HttpRequestDatabaseSession(
+                target, call.session_bookmark, may_write=access.may_write
+            )
         except InvalidQueryRequest as refused:
             return _json_response(d1_error_response_body(str(refused)))
         except Error as error:
             return _json_response(d1_error_response_body(query_error_text(error)))
         try:
-            asked = await cancel_on_disconnect(request, request_session.run(groups))
+            asked = await cancel_on_disconnect(access.request, request_session.run(groups))
+            results = await encode_d1_results(access.ticket, asked, groups, call.results_format)
         except Error as error:
             return _json_response(
                 d1_error_response_body(query_error_text(error)), token=request_session.bookmark
             )
-        token = request_session.bookmark
-
-        def answer() -> Response:
-            results = format_d1_results(asked, groups, call.results_format)
-            return _json_response(results if is_array else results[0], token=token)
-
-        return await run_in_thread_if_large(answer, estimate_response_bytes(asked))
+        return _json_response(results if is_array else results[0], token=request_session.bookmark)
 
 
 def parse_d1_binding_request(request: Request) -> D1BindingRequest:
@@ -170,4 +163,4 @@ def parse_d1_binding_request(request: Request) -> D1BindingRequest:
 
 def _json_response(content: object, status: int = 200, token: str = "") -> Response:
     headers = {SESSION_BOOKMARK_HEADER: token} if token else {}
-    return Response(msgspec.json.encode(content), status, headers, "application/json")
+    return JsonResponse(content, status, headers)

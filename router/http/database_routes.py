@@ -16,11 +16,11 @@ from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
 from raylite.policies.names import checked_region_name
 from raylite.policies.patterns import glob_for_names_containing
 from raylite.policies.placement.location import REGIONAL, LocationRequest
-from raylite.policies.tokens import Scope
 from raylite.router.client.moments import format_time_us
+from raylite.router.http.access import Operation
 from raylite.router.http.endpoints import DATABASE_LIST_URL_PATH, DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
-from raylite.router.http.guard import AccessRule
+from raylite.router.http.guard import access_of
 from raylite.router.http.models import (
     AccountIdParameter,
     Database,
@@ -68,28 +68,15 @@ class DatabaseRoutes:
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the endpoints that manage databases."""
-        shown, read_rule = Answered[Database], AccessRule(Scope.READ)
-        update_rule = AccessRule(Scope.ADMIN, "update")
-        endpoints.add("GET", DATABASE_LIST_URL_PATH, self.list_databases, read_rule, DatabaseList)
+        shown = Answered[Database]
+        endpoints.add("GET", DATABASE_LIST_URL_PATH, self.list_databases, Operation.LIST, DatabaseList)
+        endpoints.add("POST", DATABASE_LIST_URL_PATH, self.create_database, Operation.CREATE, shown)
+        endpoints.add("GET", DATABASE_URL_PATH, self.get_database, Operation.DESCRIBE, shown)
+        endpoints.add("PUT", DATABASE_URL_PATH, self.update_database, Operation.UPDATE, shown)
+        endpoints.add("PATCH", DATABASE_URL_PATH, self.edit_database, Operation.UPDATE, shown)
+        endpoints.add("DELETE", DATABASE_URL_PATH, self.delete_database, Operation.DELETE, Answered[None])
         endpoints.add(
-            "POST", DATABASE_LIST_URL_PATH, self.create_database, AccessRule(Scope.ADMIN, "create"), shown
-        )
-        endpoints.add("GET", DATABASE_URL_PATH, self.get_database, read_rule, shown)
-        endpoints.add("PUT", DATABASE_URL_PATH, self.update_database, update_rule, shown)
-        endpoints.add("PATCH", DATABASE_URL_PATH, self.edit_database, update_rule, shown)
-        endpoints.add(
-            "DELETE",
-            DATABASE_URL_PATH,
-            self.delete_database,
-            AccessRule(Scope.ADMIN, "delete"),
-            Answered[None],
-        )
-        endpoints.add(
-            "POST",
-            f"{DATABASE_URL_PATH}/undelete",
-            self.undelete_database,
-            AccessRule(Scope.ADMIN, "undelete"),
-            shown,
+            "POST", f"{DATABASE_URL_PATH}/undelete", self.undelete_database, Operation.UNDELETE, shown
         )
 
     async def list_databases(
@@ -178,12 +165,19 @@ class DatabaseRoutes:
         return success_response(None)
 
     async def undelete_database(
-        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: Undelete | None = None
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        body: Undelete | None = None,
     ) -> Response:
         """Recover a deleted database from cold storage.
 
         The recovered database has a new UUID, and its former UUID also continues to work. Requires the `admin` scope.
+        With `new_name`, it requires that scope for all databases.
         """
+        if body and body.new_name:
+            await access_of(request).require(Operation.RENAME)
         name = checked_new_database_name(body.new_name) if body and body.new_name else ""
         return success_response(
             self._summary(

@@ -11,8 +11,10 @@ from fastapi.security import HTTPBearer
 from pydantic import BaseModel
 from starlette.responses import JSONResponse, Response
 
+from raylite.policies import limits
+from raylite.router.http.access import Operation
 from raylite.router.http.envelope import Failed
-from raylite.router.http.guard import AccessRule, EndpointGuard
+from raylite.router.http.guard import EndpointGuard
 
 API_BASE_PATH: Final = "/client/v4"
 DATABASE_LIST_URL_PATH: Final = "/accounts/{account}/d1/database"
@@ -51,10 +53,10 @@ class EndpointRegistry:
         method: str,
         path: str,
         endpoint: EndpointHandler,
-        rule: AccessRule,
+        operation: Operation,
         result: type[BaseModel] | None = None,
         *,
-        signed: bool = False,
+        max_body_bytes: int = limits.HTTP_BODY_BYTES,
         request_media_type: str = "",
         response_media_type: str = "",
     ) -> None:
@@ -65,9 +67,9 @@ class EndpointRegistry:
             path: The path below `API_BASE_PATH`.
             endpoint: The handler. Its name is the OpenAPI operation id. The first paragraph of its docstring
                 is the summary, and the rest is the description.
-            rule: The access that the endpoint requires.
+            operation: Decides what access the endpoint requires, and how it is audited.
             result: The model of the response, or None if the response is not JSON.
-            signed: Whether knowing the URL grants access, without a token.
+            max_body_bytes: The limit on the request body, or 0 if the endpoint reads the body itself.
             request_media_type: The content type of a request body that is not JSON.
             response_media_type: The content type of a response that is not JSON.
         """
@@ -94,6 +96,6 @@ class EndpointRegistry:
             description=description,
             openapi_extra=request_body,
             responses=responses,
-            dependencies=[] if signed else [Depends(_OPENAPI_BEARER_AUTH_SCHEME)],
-            route_class_override=self._access_guard.make_guarded_route_class(rule),
+            dependencies=[] if operation is Operation.SIGNED_URL else [Depends(_OPENAPI_BEARER_AUTH_SCHEME)],
+            route_class_override=self._access_guard.make_guarded_route_class(operation, max_body_bytes),
         )

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, Generic, Literal, TypeVar
 
-import msgspec
 from fastapi.exceptions import RequestValidationError
 from pydantic import BaseModel
 from starlette.exceptions import HTTPException
@@ -29,10 +28,12 @@ from raylite.policies.errors import (
     Invalid,
     InvalidName,
     Overloaded,
+    Unauthorized,
     Unavailable,
 )
 from raylite.router.http.error_text import InvalidQueryRequest, error_details, error_text
 from raylite.router.http.reading import RejectedRequest
+from raylite.router.http.results import JsonResponse
 
 ResultT = TypeVar("ResultT")
 
@@ -94,7 +95,7 @@ def success_response(
         "messages": [],
         **extra_fields,
     }
-    return _json_response(content, 200, headers)
+    return JsonResponse(content, 200, headers)
 
 
 def error_response(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
@@ -104,7 +105,7 @@ def error_response(error: Exception, headers: Mapping[str, str] | None = None) -
     content: dict[str, object] = {"success": False, "result": None, "errors": [message], "messages": []}
     if isinstance(error, Error):
         content["raylite"] = error_details(error)
-    return _json_response(content, status, {**_HEADERS_BY_STATUS.get(status, {}), **(headers or {})})
+    return JsonResponse(content, status, {**_HEADERS_BY_STATUS.get(status, {}), **(headers or {})})
 
 
 def replace_unicode_surrogates(text: str) -> str:
@@ -165,6 +166,8 @@ def _http_status_and_api_error_code(error: Error) -> tuple[int, int]:
             return 400, CODE_DATABASE_EXISTS
         case Invalid():
             return 400, CODE_GENERIC_FAILURE
+        case Unauthorized():
+            return 403, CODE_ACCESS_DENIED
         case Overloaded():
             return 429, CODE_GENERIC_FAILURE
         case Unavailable():
@@ -176,7 +179,3 @@ def _http_status_and_api_error_code(error: Error) -> tuple[int, int]:
 def _format_validation_errors(error: RequestValidationError) -> str:
     problems = [f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors()]
     return "; ".join(problems[:5])
-
-
-def _json_response(content: object, status: int, headers: Mapping[str, str] | None) -> Response:
-    return Response(msgspec.json.encode(content), status, headers, "application/json")

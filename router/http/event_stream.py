@@ -1,20 +1,19 @@
-"""Sends server-sent events: the wire format, heartbeats, the limit on streams, and the reasons for which one ends."""
+"""Sends server-sent events: the wire format, heartbeats, and the reasons for which one ends."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from typing import Final
 
-import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from raylite.policies import limits
+from raylite.router.http.access import Access
 from raylite.router.http.envelope import (
     ERRORS_WITH_HTTP_RESPONSE,
     error_response,
@@ -24,9 +23,10 @@ from raylite.router.http.envelope import (
 from raylite.router.http.reading import (
     RejectedRequest,
     cancel_on_disconnect,
-    client_key_for_limits,
+    rejecting,
     wait_for_disconnect,
 )
+from raylite.router.http.results import encode_json
 
 EVENT_STREAM_MEDIA_TYPE: Final = "text/event-stream"
 
@@ -49,45 +49,7 @@ _LOGGER: Final = logging.getLogger(__name__)
 def encode_server_sent_event(name: str, data: object, event_id: str = "") -> bytes:
     """Encode one event. JSON escapes line breaks, so a user's text cannot start another field or event."""
     head = f"event: {name}\nid: {event_id}\n" if event_id else f"event: {name}\n"
-    return b"%bdata: %b\n\n" % (head.encode(), msgspec.json.encode(data))
-
-
-class OpenEventStreams:
-    """Counts and limits the open streams of server-sent events. All end soon after the server begins to stop."""
-
-    def __init__(self, is_stopping: Callable[[], bool]) -> None:
-        self._is_gateway_stopping = is_stopping
-        self._stream_counts_by_client = Counter[str]()
-
-    def raise_if_gateway_stopping(self) -> None:
-        """Raise `RejectedRequest` if the gateway is stopping."""
-        if self._is_gateway_stopping():
-            raise RejectedRequest(503, _GATEWAY_STOPPING_MESSAGE)
-
-    @contextmanager
-    def reserve_stream_slot(self, caller: str) -> Generator[None]:
-        """Count an event stream as open until the block exits.
-
-        Raises `RejectedRequest` if the gateway is stopping, or if it or this client has too many streams.
-        """
-        self.raise_if_gateway_stopping()
-        max_streams = limits.HTTP_STREAMS
-        if self._stream_counts_by_client.total() >= max_streams or self._stream_counts_by_client[caller] >= -(
-            -max_streams // 2
-        ):
-            raise RejectedRequest(
-                429,
-                f"too many event streams are open. A gateway serves {max_streams:,}, "
-                "and one client may use half of them. "
-                "Close a stream, or use another gateway.",
-            )
-        self._stream_counts_by_client[caller] += 1
-        try:
-            yield
-        finally:
-            self._stream_counts_by_client[caller] -= 1
-            if not self._stream_counts_by_client[caller]:
-                del self._stream_counts_by_client[caller]
+    return b"".join([head.encode(), b"data: ", *encode_json(data), b"\n\n"])
 
 
 class EventStream(Response):
@@ -96,53 +58,53 @@ class EventStream(Response):
     The next event is produced only after the server has taken the previous one, so a slow client builds up no queue.
 
     Args:
-        streams: The application's streams.
+        access: The request's access. The stream ends when the client loses it.
         events: The events to send.
-        check_access: Raises if the client may no longer receive events.
+        is_stopping: The stream ends soon after this returns true.
     """
 
     media_type = EVENT_STREAM_MEDIA_TYPE
 
     def __init__(
-        self,
-        streams: OpenEventStreams,
-        events: EncodedEventGenerator,
-        check_access: Callable[[], Awaitable[None]],
+        self, access: Access, events: EncodedEventGenerator, is_stopping: Callable[[], bool]
     ) -> None:
         self.status_code, self.background = 200, None
         self.init_headers(_RESPONSE_HEADERS)
-        self._open_event_streams, self._encoded_event_generator, self._check_access = (
-            streams,
-            events,
-            check_access,
-        )
+        self._access, self._events, self._is_stopping = access, events, is_stopping
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the event stream, or an HTTP error response if producing the first event fails."""
-        request = Request(scope, receive)
+        request, ticket = Request(scope, receive), self._access.ticket
         try:
-            async with aclosing(self._encoded_event_generator):
-                with self._open_event_streams.reserve_stream_slot(client_key_for_limits(scope)):
-                    first = await cancel_on_disconnect(request, self._next_event())
-                    await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-                    last = await self._send_events_until_error(request, send, first or _HEARTBEAT_COMMENT)
+            async with aclosing(self._events):
+                self._raise_if_stopping()
+                with rejecting(429):
+                    ticket.move_to(ticket.client.budget.event_streams)
+                first = await cancel_on_disconnect(request, self._next_event())
+                await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
+                last = await self._send_events_until_error(request, send, first or _HEARTBEAT_COMMENT)
         except ERRORS_WITH_HTTP_RESPONSE as error:
             await error_response(error)(scope, receive, send)
         else:
             await send({"type": "http.response.body", "body": last})
 
     async def _next_event(self) -> bytes:
-        return await anext(self._encoded_event_generator)
+        await self._access.ticket.client.pause()
+        return await anext(self._events)
+
+    def _raise_if_stopping(self) -> None:
+        if self._is_stopping():
+            raise RejectedRequest(503, _GATEWAY_STOPPING_MESSAGE)
 
     async def _send_events_until_error(self, request: Request, send: Send, chunk: bytes) -> bytes:
         """Send `chunk`, and then further events and heartbeats, until an error occurs or the client disconnects.
 
         Return the encoded `error` event for the caller to send, or empty bytes after a disconnect.
         """
-        clock, check_seconds = asyncio.get_running_loop().time, limits.TOKENS_SECONDS / 2
+        clock, client = asyncio.get_running_loop().time, self._access.ticket.client
         disconnect = asyncio.create_task(wait_for_disconnect(request))
         producing: asyncio.Task[bytes] | None = None
-        sent_at = checked_at = clock()
+        sent_at = clock()
         try:
             while True:
                 if chunk or clock() - sent_at >= limits.HTTP_HEARTBEAT_SECONDS:
@@ -150,17 +112,17 @@ class EventStream(Response):
                         {"type": "http.response.body", "body": chunk or _HEARTBEAT_COMMENT, "more_body": True}
                     )
                     chunk, sent_at = b"", clock()
-                producing = producing or asyncio.create_task(self._next_event())
+                producing = producing or asyncio.create_task(client.metered(self._next_event()))
                 await asyncio.wait(
-                    (producing, disconnect), timeout=check_seconds, return_when=asyncio.FIRST_COMPLETED
+                    (producing, disconnect),
+                    timeout=limits.ACCESS_RECHECK_SECONDS,
+                    return_when=asyncio.FIRST_COMPLETED,
                 )
                 if disconnect.done():
                     return b""
                 try:
-                    self._open_event_streams.raise_if_gateway_stopping()
-                    if clock() - checked_at >= check_seconds:
-                        await self._check_access()
-                        checked_at = clock()
+                    self._raise_if_stopping()
+                    await self._access.check_again()
                     if producing.done():
                         chunk, producing = producing.result(), None
                 except ERRORS_WITH_HTTP_RESPONSE as error:

@@ -16,7 +16,6 @@ from starlette.responses import Response
 from raylite.policies import limits
 from raylite.policies.features.watch import QUERY_RESULTS_DIGEST_BYTES
 from raylite.policies.query import Dialect
-from raylite.policies.tokens import Scope
 from raylite.router.execution.results import TimedQueryResponse
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.features.feed.filter import END_OF_FEED_KEYWORD, TableFilter
@@ -24,6 +23,8 @@ from raylite.router.features.feed.reader import Change
 from raylite.router.features.feed.settings import read_feed_info
 from raylite.router.features.feed.streams import AsyncChanges
 from raylite.router.features.live.queries import LiveQueryPoller
+from raylite.router.http.access import Access, Operation
+from raylite.router.http.budget import Ticket
 from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.error_text import InvalidQueryRequest
 from raylite.router.http.event_source import is_event_source_request
@@ -31,21 +32,18 @@ from raylite.router.http.event_stream import (
     EVENT_STREAM_MEDIA_TYPE,
     EncodedEventGenerator,
     EventStream,
-    OpenEventStreams,
     encode_server_sent_event,
 )
-from raylite.router.http.guard import AccessRule
+from raylite.router.http.guard import access_of
 from raylite.router.http.models import AccountIdParameter, DatabaseNameOrIdParameter, Sql
-from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query
+from raylite.router.http.ports import DatabaseFinder
 from raylite.router.http.queries import BOOKMARK_HEADER
 from raylite.router.http.reading import (
     RejectedRequest,
     normalize_database_name_or_id,
-    run_in_thread_if_large,
 )
 from raylite.router.http.request_session import (
-    estimate_response_bytes,
-    format_d1_results,
+    encode_d1_results,
     open_session,
     to_json_value,
 )
@@ -80,39 +78,29 @@ TableFilterParameter = Annotated[
 _LIVE_QUERY_EVENT_ID_PATTERN: Final = re.compile(
     rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * QUERY_RESULTS_DIGEST_BYTES}}})"
 )
-_TOKEN_NO_LONGER_VALID_MESSAGE: Final = (
-    "the API token was revoked, has expired, or no longer permits this stream"
-)
 _ENCODING_OVERHEAD_BYTES_PER_CHANGE: Final = 1000
 """The estimated cost of encoding one change, in bytes, apart from its text and blobs."""
+_JSON_BYTES_PER_BYTE: Final = 5
+"""The memory that a byte of a blob takes, as itself and as a number with a comma."""
 
 
 class EventStreamRoutes:
     """The routes of live queries and of the change feed."""
 
-    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer, streams: OpenEventStreams) -> None:
-        self._database_finder, self._authorizer, self._open_event_streams = databases, authorizer, streams
+    def __init__(self, databases: DatabaseFinder, is_stopping: Callable[[], bool]) -> None:
+        self._database_finder, self._is_stopping = databases, is_stopping
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `watch` and `changes` endpoints."""
-        rule = AccessRule(Scope.READ, alternative_scopes=(Scope.WRITE,))
-        endpoints.add(
-            "GET", f"{DATABASE_URL_PATH}/watch", self.watch, rule, response_media_type=EVENT_STREAM_MEDIA_TYPE
-        )
-        endpoints.add(
-            "POST",
-            f"{DATABASE_URL_PATH}/watch",
-            self.watch_with_body,
-            rule,
-            response_media_type=EVENT_STREAM_MEDIA_TYPE,
-        )
-        endpoints.add(
-            "GET",
-            f"{DATABASE_URL_PATH}/changes",
-            self.changes,
-            rule,
-            response_media_type=EVENT_STREAM_MEDIA_TYPE,
-        )
+        for method, name, endpoint in (
+            ("GET", "watch", self.watch),
+            ("POST", "watch", self.watch_with_body),
+            ("GET", "changes", self.changes),
+        ):
+            path = f"{DATABASE_URL_PATH}/{name}"
+            endpoints.add(
+                method, path, endpoint, Operation.QUERY, response_media_type=EVENT_STREAM_MEDIA_TYPE
+            )
 
     async def watch(
         self,
@@ -133,9 +121,7 @@ class EventStreamRoutes:
             values = msgspec.json.decode(params, type=list[object])
         except (ValueError, RecursionError) as error:
             raise RejectedRequest(400, f"`params` is not a JSON array: {error}. Nothing was run.") from error
-        return await self._start_live_query(
-            request, database, SqlWithParams(sql, values), session, last_event_id
-        )
+        return await self._start_live_query(request, SqlWithParams(sql, values), session, last_event_id)
 
     async def watch_with_body(
         self,
@@ -151,7 +137,7 @@ class EventStreamRoutes:
         The events are those of the `GET` route. Requires the `read` scope.
         """
         return await self._start_live_query(
-            request, database, SqlWithParams(body.sql, body.params), session, last_event_id
+            request, SqlWithParams(body.sql, body.params), session, last_event_id
         )
 
     async def changes(
@@ -170,22 +156,28 @@ class EventStreamRoutes:
         event ends the stream. Requires the `read` scope.
         """
         # The D1 dialect hides the feed's tables, and the client sends no SQL here.
-        asker, may_write = await self._open_session(request, database, session, Dialect.RAYLITE)
+        access = access_of(request)
+        asker = await self._open_session(access, session, Dialect.RAYLITE)
         position = (
             _encode_feed_position_event
             if is_event_source_request(request.scope)
             else _encode_cursor_as_event_id
         )
-        events = _stream_change_feed(asker, last_event_id or after, TableFilter(table or ()), position)
-        return self._build_stream_response(request, database, events, may_write=may_write)
+        events = _stream_change_feed(
+            access.ticket, asker, last_event_id or after, TableFilter(table or ()), position
+        )
+        return EventStream(access, events, self._is_stopping)
 
     async def _start_live_query(
-        self, request: Request, database: str, entry: SqlWithParams, session: str | None, last_event_id: str
+        self, request: Request, entry: SqlWithParams, session: str | None, last_event_id: str
     ) -> Response:
-        groups = await run_in_thread_if_large(partial(split_into_statement_groups, [entry]), len(entry.sql))
+        access = access_of(request)
+        groups = await access.ticket.client.run(
+            partial(split_into_statement_groups, [entry]), len(await request.body())
+        )
         if len(groups[0].statements) > 1:
             raise InvalidQueryRequest("a live query must be a single statement. Nothing was run.")
-        asker, may_write = await self._open_session(request, database, session, Dialect.D1)
+        asker = await self._open_session(access, session, Dialect.D1)
         digest = b""
         if last_event_id:
             if (parts := _LIVE_QUERY_EVENT_ID_PATTERN.fullmatch(last_event_id)) is None:
@@ -195,64 +187,34 @@ class EventStreamRoutes:
             asker.require_bookmark(parts[1])
             digest = bytes.fromhex(parts[2])
         poller = LiveQueryPoller(asker, groups[0].statements[0], asker.seconds, digest)
-        return self._build_stream_response(
-            request, database, self._stream_live_query_results(poller, groups), may_write=may_write
-        )
+        return EventStream(access, _stream_live_query(access.ticket, poller, groups), self._is_stopping)
 
-    async def _stream_live_query_results(
-        self, poller: LiveQueryPoller, groups: Sequence[StatementGroup]
-    ) -> EncodedEventGenerator:
-        idle_seconds = 0.0  # the first item must not wait for a change
-        while True:
-            asked, idle_seconds = await poller.wait_for_changed_result(idle_seconds), math.inf
-            if asked is None:
-                yield b""
-                continue
-            encoded, asked = (
-                await run_in_thread_if_large(
-                    partial(_encode_live_query_event, poller, asked, groups), estimate_response_bytes(asked)
-                ),
-                None,
-            )
-            yield encoded
-
-    async def _open_session(
-        self, request: Request, database: str, session: str | None, dialect: Dialect
-    ) -> tuple[SessionAsker, bool]:
-        """Open a database session for an event stream. Return the session, and whether the client may write.
-
-        If the client may only read, the session is read-only, and the server runs its SQL in a subprocess.
-        """
-        _, may_write = await authorize_query(
-            self._authorizer, request, normalize_database_name_or_id(database)
-        )
-        target = await self._database_finder.find_query_target(normalize_database_name_or_id(database))
-        return open_session(target, session, dialect, may_write=may_write), may_write
-
-    def _build_stream_response(
-        self, request: Request, database: str, events: EncodedEventGenerator, *, may_write: bool
-    ) -> Response:
-        named = normalize_database_name_or_id(request.state.database)
-
-        async def check_access() -> None:
-            leave, still_may_write = await authorize_query(self._authorizer, request, named)
-            # A client that may no longer write must reconnect, so that its queries run in a subprocess.
-            if leave is None or leave.database != database or (may_write and not still_may_write):
-                raise RejectedRequest(403, _TOKEN_NO_LONGER_VALID_MESSAGE)
-
-        return EventStream(self._open_event_streams, events, check_access)
+    async def _open_session(self, access: Access, session: str | None, dialect: Dialect) -> SessionAsker:
+        """Open a stream's session. If the client may only read, the server runs its SQL in a subprocess."""
+        target = await self._database_finder.find_query_target(normalize_database_name_or_id(access.database))
+        return open_session(target, session, dialect, may_write=access.may_write)
 
 
-def _encode_live_query_event(
-    poller: LiveQueryPoller, asked: TimedQueryResponse, groups: Sequence[StatementGroup]
+async def _stream_live_query(
+    ticket: Ticket, poller: LiveQueryPoller, groups: Sequence[StatementGroup]
+) -> EncodedEventGenerator:
+    idle_seconds = 0.0  # the first item must not wait for a change
+    while True:
+        asked, idle_seconds = await poller.wait_for_changed_result(idle_seconds), math.inf
+        yield b"" if asked is None else await _encode_live_query_event(ticket, poller, asked, groups)
+
+
+async def _encode_live_query_event(
+    ticket: Ticket, poller: LiveQueryPoller, asked: TimedQueryResponse, groups: Sequence[StatementGroup]
 ) -> bytes:
-    bookmark = poller.mark_result_consumed(asked)
-    data = {**format_d1_results(asked, groups, "")[0], "bookmark": bookmark}
+    bookmark, before = poller.mark_result_consumed(asked), ticket.memory.amount
+    (data,) = await encode_d1_results(ticket, asked, groups, "", bookmark=bookmark)
+    ticket.memory.add(before - ticket.memory.amount)  # the event counts again while it is sent
     return encode_server_sent_event("result", data, f"{bookmark}.{poller.last_result_digest.hex()}")
 
 
 async def _stream_change_feed(
-    asker: SessionAsker, after: str, tables: TableFilter, position: Callable[[str], bytes]
+    ticket: Ticket, asker: SessionAsker, after: str, tables: TableFilter, position: Callable[[str], bytes]
 ) -> EncodedEventGenerator:
     if after == END_OF_FEED_KEYWORD:
         after = (await read_feed_info(asker)).cursor or ""
@@ -261,13 +223,15 @@ async def _stream_change_feed(
         yield position(after) if after else b""
         while True:
             changes = tables.filter_changes(await feed.read(limits.HTTP_HEARTBEAT_SECONDS))
-            encoded = await run_in_thread_if_large(
-                partial(_encode_change_feed_events, changes), _estimate_change_bytes(changes)
-            )
+            size = _estimate_change_bytes(changes)
+            ticket.memory.grow(_JSON_BYTES_PER_BYTE * size)
+            encoded = await ticket.client.run(partial(_encode_change_feed_events, changes), size)
             if tables.cursor not in ("", changes[-1].cursor if changes else after):
                 encoded += position(tables.cursor)
             after = tables.cursor or after
             yield encoded
+            del changes, encoded
+            ticket.memory.add(-_JSON_BYTES_PER_BYTE * size)
 
 
 def _encode_cursor_as_event_id(cursor: str) -> bytes:

@@ -1,28 +1,30 @@
 """The `export` endpoint, which writes a database to a SQL file that the client then downloads.
 
 An export is cancelled if it is not polled for a minute. A finished file is kept for an hour after its last
-use. Once it has been downloaded, it can be evicted earlier to free space for other files.
+use, unless the gateway's budget evicts it.
 """
 
 from __future__ import annotations
 
-import asyncio
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from fastapi.responses import FileResponse
-from starlette.background import BackgroundTask
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import Message, Receive, Scope, Send
 
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Overloaded
-from raylite.policies.tokens import Scope
+from raylite.policies.errors import Error
+from raylite.policies.shares import Hold
 from raylite.router.features.files.transfer.common import Exported, ProgressCallback
+from raylite.router.http.access import Access, Operation
 from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
-from raylite.router.http.guard import AccessRule, EndpointGuard, write_audit_record_on_exit
+from raylite.router.http.guard import access_of, write_audit_record_on_exit
 from raylite.router.http.models import (
     AccountIdParameter,
     DatabaseNameOrIdParameter,
@@ -34,7 +36,6 @@ from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import RejectedRequest, external_base_url, normalize_database_name_or_id
 from raylite.router.http.transfers import ExpiringTransferStore, ImportExportDirectory, ImportExportJob
 
-_AUDIT_LOG_ACTION_NAME: Final = "export"
 _SQL_MEDIA_TYPE: Final = "application/sql"
 _DOWNLOAD_URL_PATH: Final = "/d1-exports"
 
@@ -62,8 +63,8 @@ class TrackedSqlExport:
         return False
 
     @property
-    def is_evictable(self) -> bool:
-        """Whether the export may be discarded early to free space. That is so once its file has been downloaded."""
+    def is_spare(self) -> bool:
+        """Whether the file has been downloaded."""
         return self.is_downloaded
 
     @property
@@ -77,29 +78,52 @@ class TrackedSqlExport:
         self.job.task.add_done_callback(lambda _: self._import_export_directory.remove(self.path))
 
 
+class _Download(FileResponse):
+    """Sends an export's file for as long as its client has access."""
+
+    def __init__(self, export: TrackedSqlExport, access: Access) -> None:
+        name = _download_file_name(export.database_catalogue_entry)
+        super().__init__(
+            export.path, headers={"cache-control": "no-store"}, media_type=_SQL_MEDIA_TYPE, filename=name
+        )
+        self._export, self._access = export, access
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_if_permitted(message: Message) -> None:
+            await self._access.check_again()
+            await send(message)
+
+        with suppress(
+            Error
+        ):  # the server then closes the connection, so the client sees that the file is incomplete
+            await super().__call__(scope, receive, send_if_permitted)
+            self._export.is_downloaded = True
+
+
 class ExportRoutes:
     """The endpoints that start, poll and download exports."""
 
-    def __init__(
-        self, management: DatabaseManager, guard: EndpointGuard, spool: ImportExportDirectory
-    ) -> None:
-        self._database_manager, self._access_guard, self._import_export_directory = management, guard, spool
+    def __init__(self, management: DatabaseManager, spool: ImportExportDirectory) -> None:
+        self._database_manager, self._import_export_directory = management, spool
         self._exports: ExpiringTransferStore[TrackedSqlExport] = ExpiringTransferStore(
             "export", "Start a new export."
         )
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the export endpoints."""
-        rule = AccessRule(Scope.READ, _AUDIT_LOG_ACTION_NAME, audit_denials_only=True)
         endpoints.add(
-            "POST", f"{DATABASE_URL_PATH}/export", self.export_database, rule, Answered[ExportState]
+            "POST",
+            f"{DATABASE_URL_PATH}/export",
+            self.export_database,
+            Operation.EXPORT_SQL,
+            Answered[ExportState],
         )
         endpoints.add(
             "GET",
             f"{_DOWNLOAD_URL_PATH}/{{key}}",
             self.fetch_export,
-            AccessRule(None, max_body_bytes=0),
-            signed=True,
+            Operation.SIGNED_URL,
+            max_body_bytes=0,
             response_media_type=_SQL_MEDIA_TYPE,
         )
 
@@ -122,71 +146,50 @@ class ExportRoutes:
         entry = await self._database_manager.lookup(normalize_database_name_or_id(database))
         self._database_manager.check_may_spool(entry)
         key = body.current_bookmark or await self._start_export(
-            request, entry, body.dump_options or DumpOptions()
+            access_of(request), entry, body.dump_options or DumpOptions()
         )
         export = self._get_export_of_database(entry, key)
         await export.job.wait_briefly_for_completion()
         self._exports.restart_expiry_timer(key)
         return success_response(_format_export_status(export, key, external_base_url(request)))
 
-    async def fetch_export(self, key: str) -> Response:
+    async def fetch_export(self, request: Request, key: str) -> Response:
         """Download the SQL file of a completed export.
 
-        Use the `signed_url` from the export's result. The URL requires no token.
+        Use the `signed_url` from the export's result. The URL requires no token, but stops working when the token that
+        started the export does.
         """
-        export = self._exports.get(key)
+        export, access = await self._exports.get_for_signed_url(key, request)
         if export.job.status != "complete":
             raise RejectedRequest(
                 404, "the export is still running or has failed. Poll the export for its status."
             )
 
-        async def mark_downloaded() -> (
-            None
-        ):  # async, because Starlette would run a plain function on a thread
-            export.is_downloaded = True
+        return _Download(export, access)
 
-        return FileResponse(
-            export.path,
-            headers={"cache-control": "no-store"},
-            media_type=_SQL_MEDIA_TYPE,
-            filename=_download_file_name(export.database_catalogue_entry),
-            background=BackgroundTask(mark_downloaded),
-        )
+    async def _start_export(self, access: Access, entry: DatabaseEntry, options: DumpOptions) -> str:
+        database, spool = await self._database_manager.open(entry.database_id), self._import_export_directory
+        path, ticket = await spool.allocate_file_path(), access.ticket
 
-    async def _start_export(self, request: Request, entry: DatabaseEntry, options: DumpOptions) -> str:
-        database, who = (
-            await self._database_manager.open(entry.database_id),
-            await self._access_guard.client_name_for_audit(request),
-        )
-        path = await self._allocate_export_path()
-
-        async def work(watch: ProgressCallback) -> Exported:
-            with write_audit_record_on_exit(who, _AUDIT_LOG_ACTION_NAME, entry.name):
-                return await database.export(
-                    path,
-                    kind="sql",
-                    tables=options.tables,
-                    schema=not options.no_schema,
-                    data=not options.no_data,
-                    progress=watch,
-                )
+        async def work(disk: Hold, watch: ProgressCallback) -> Exported:
+            with write_audit_record_on_exit(ticket.who, Operation.EXPORT_SQL.value.audit, entry.name):
+                async with ticket.client.exports:
+                    await access.check_again()
+                    disk.grow(0)  # the client's earlier exports have grown meanwhile
+                    exported = await database.export(
+                        path,
+                        kind="sql",
+                        tables=options.tables,
+                        schema=not options.no_schema,
+                        data=not options.no_data,
+                        progress=watch,
+                    )
+                    disk.add(exported.size)
+                    return exported
 
         return self._exports.add(
-            lambda: TrackedSqlExport(
-                entry, path, self._import_export_directory.start_job(work), self._import_export_directory
-            )
+            access, lambda disk: TrackedSqlExport(entry, path, spool.start_job(partial(work, disk)), spool)
         )
-
-    async def _allocate_export_path(self) -> Path:
-        """Return a path for a new export file. If the disk quota is used up, first delete downloaded exports."""
-        try:
-            return await self._import_export_directory.allocate_file_path()
-        except Overloaded:
-            while self._exports.evict_one():
-                pass
-            await asyncio.sleep(0)  # a task's callbacks run at the loop's next turn
-            await self._import_export_directory.wait_for_file_removals()
-            return await self._import_export_directory.allocate_file_path()
 
     def _get_export_of_database(self, entry: DatabaseEntry, key: str) -> TrackedSqlExport:
         export = self._exports.get(key)

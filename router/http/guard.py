@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import logging
 from collections.abc import Callable, Coroutine, Generator
@@ -15,22 +16,23 @@ from starlette.types import Receive
 from starlette.types import Scope as Connection
 
 from raylite.actors.platform import log
-from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown
-from raylite.policies.tokens import Scope
+from raylite.router.http.access import Access, Operation
+from raylite.router.http.budget import ticket_of
 from raylite.router.http.envelope import (
     ERRORS_WITH_HTTP_RESPONSE,
     error_response,
     error_status_code_and_message,
     replace_unicode_surrogates,
 )
-from raylite.router.http.ports import Authorizer, authorize, identify
+from raylite.router.http.ports import Authorizer
 from raylite.router.http.reading import (
     RejectedRequest,
     bearer_token,
     normalize_database_name_or_id,
     read_body,
 )
+from raylite.router.http.requests import pause_gc, replace_lone_surrogate_escapes
 
 RequestHandler = Callable[[Request], Coroutine[Any, Any, Response]]
 
@@ -46,30 +48,12 @@ _AUDIT_TEXT_OPERATION_STOPPED: Final = "the operation was stopped and may or may
 _ACCESS_DENIED_HTTP_STATUSES: Final = (401, 403)
 _MAX_AUDITED_DATABASE_NAME_LENGTH: Final = 100
 _MAX_AUDITED_OUTCOME_CHARACTERS: Final = 1000
+_AUDITED_BY_THEIR_JOBS: Final = (Operation.EXPORT_SQL, Operation.IMPORT)
+"""The operations that take several requests. The guard audits only those that it denies."""
+_ACCESS_KEY: Final = "raylite.access"
+_LARGE_BODY_BYTES: Final = 1 << 20
+_DECODER: Final = msgspec.json.Decoder(float_hook=float)
 _LOGGER: Final = logging.getLogger(__name__)
-
-
-class AccessRule(msgspec.Struct, frozen=True):
-    """The access that an endpoint requires, and how its requests are audited.
-
-    Attributes:
-        required_token_scope: The required scope. None if the endpoint calls `EndpointGuard.authorize_request` itself,
-            or needs no permission.
-        audit_action: The action's name in the audit log, or "" if the endpoint is not audited.
-        audit_denials_only: Whether the guard audits only denied requests, because the endpoint audits the
-            others.
-        max_body_bytes: The limit on the request body, or 0 if the endpoint reads the body itself.
-        authenticate_before_body: Whether the body is read only for a client that the authorizer knows. This is for
-            an endpoint that needs the body before it can call `EndpointGuard.authorize_request`.
-        alternative_scopes: Other scopes that also admit a request.
-    """
-
-    required_token_scope: Scope | None
-    audit_action: str = ""
-    audit_denials_only: bool = False
-    max_body_bytes: int = limits.HTTP_BODY_BYTES
-    authenticate_before_body: bool = False
-    alternative_scopes: tuple[Scope, ...] = ()
 
 
 class BufferedRequest(Request):
@@ -83,6 +67,18 @@ class BufferedRequest(Request):
         """Return the buffered request body."""
         return self._buffered_body
 
+    async def json(self) -> Any:
+        """Decode the body. Python's decoder accepts more, such as `Infinity`, but is too slow for a large body."""
+        body = self._buffered_body
+        if len(body) <= _LARGE_BODY_BYTES:
+            return await super().json()
+
+        def decode() -> Any:
+            with pause_gc():
+                return _DECODER.decode(replace_lone_surrogate_escapes(body.removeprefix(codecs.BOM_UTF8)))
+
+        return await ticket_of(self.scope).client.run(decode, len(body))
+
 
 class EndpointGuard:
     """Authorizes and audits the requests to REST endpoints, and turns their errors into responses."""
@@ -90,8 +86,11 @@ class EndpointGuard:
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
 
-    def make_guarded_route_class(self, rule: AccessRule) -> type[APIRoute]:
-        """Return a FastAPI route class that enforces `rule`."""
+    def make_guarded_route_class(self, operation: Operation, max_body_bytes: int) -> type[APIRoute]:
+        """Return a FastAPI route class that enforces an operation's rule.
+
+        With 0 for `max_body_bytes`, the endpoint reads the body itself.
+        """
         respond = self._handle_and_audit
 
         class Guarded(APIRoute):
@@ -99,56 +98,31 @@ class EndpointGuard:
                 handler = super().get_route_handler()
 
                 async def handle(request: Request) -> Response:
-                    return await respond(request, rule, handler)
+                    return await respond(request, operation, max_body_bytes, handler)
 
                 return handle
 
         return Guarded
 
-    async def authorize_request(
-        self, request: Request, scope: Scope, database: str, *alternatives: Scope
-    ) -> str:
-        """Authorize a request, and return the name or id of the database to which access was granted.
-
-        The caller must use that result instead of `database`, because a name can pass to another database.
-
-        Args:
-            request: The request, with its token.
-            scope: The required scope.
-            database: A name or id, or "" if the request concerns all databases.
-            alternatives: Scopes to try if `scope` is denied.
-
-        Raises:
-            RejectedRequest: Access is denied.
-        """
-        token = bearer_token(request)
-        for sufficient in (scope, *alternatives):
-            leave = await authorize(self._authorizer, request, sufficient, database)
-            if leave is not None:
-                return leave.database
-        raise (
-            RejectedRequest(403, _ACCESS_DENIED_MESSAGE) if token else RejectedRequest(401, _NO_TOKEN_MESSAGE)
-        )
-
-    async def client_name_for_audit(self, request: Request) -> str:
-        """Return the client's name for the audit log, or "" if its token is not known."""
-        return await identify(self._authorizer, request)
+    async def admit(self, request: Request, operation: Operation, database: str) -> Access:
+        """Return a request's access to the database with this name or id. Raise `RejectedRequest` if it has none."""
+        access = Access(request, self._authorizer, database)
+        if await access.permits(operation):
+            return access
+        if bearer_token(request):
+            raise RejectedRequest(403, _ACCESS_DENIED_MESSAGE)
+        raise RejectedRequest(401, _NO_TOKEN_MESSAGE)
 
     async def _handle_and_audit(
-        self, request: Request, rule: AccessRule, handler: RequestHandler
+        self, request: Request, operation: Operation, max_body_bytes: int, handler: RequestHandler
     ) -> Response:
         outcome, is_denied = _AUDIT_TEXT_REQUEST_INTERRUPTED, False
         try:
-            response, outcome = (
-                await self._authorize_and_call_handler(request, rule, handler),
-                log.AUDIT_OUTCOME_SUCCEEDED,
-            )
+            response = await self._authorize_and_call_handler(request, operation, max_body_bytes, handler)
+            outcome = log.AUDIT_OUTCOME_SUCCEEDED
         except ERRORS_WITH_HTTP_RESPONSE as error:
-            outcome, is_denied = (
-                error_status_code_and_message(error)[2],
-                error_status_code_and_message(error)[0] in _ACCESS_DENIED_HTTP_STATUSES,
-            )
-            response = error_response(error)
+            status, _, outcome = error_status_code_and_message(error)
+            is_denied, response = status in _ACCESS_DENIED_HTTP_STATUSES, error_response(error)
         except Exception as error:
             # This is a bug in raylite. Clients retry a 500 automatically, and the request may have been a
             # write.
@@ -157,43 +131,39 @@ class EndpointGuard:
             reason = f"the gateway had an {outcome}, and its log has the traceback"
             response = error_response(OutcomeUnknown(_database_name_for_audit(request) or "raylite", reason))
         finally:
-            if rule.audit_action and (is_denied or not rule.audit_denials_only):
+            if (action := operation.value.audit) and (is_denied or operation not in _AUDITED_BY_THEIR_JOBS):
                 _write_audit_record(
-                    await self.client_name_for_audit(request),
-                    rule.audit_action,
-                    _database_name_for_audit(request),
-                    outcome,
+                    ticket_of(request.scope).who, action, _database_name_for_audit(request), outcome
                 )
         return response
 
     async def _authorize_and_call_handler(
-        self, request: Request, rule: AccessRule, handler: RequestHandler
+        self, request: Request, operation: Operation, max_body_bytes: int, handler: RequestHandler
     ) -> Response:
         """Authorize the request, and only then read its body and call the handler.
 
         The `database` path parameter is replaced with the name or id that the authorizer returned, because
         another database may take the requested name while the body arrives.
         """
-        if rule.required_token_scope is not None:
-            named = request.path_params.get("database", "")
-            admitted = await self.authorize_request(
-                request,
-                rule.required_token_scope,
-                normalize_database_name_or_id(named),
-                *rule.alternative_scopes,
-            )
-            if named:
-                request.state.database, request.path_params["database"] = named, admitted
-        if rule.authenticate_before_body:
-            try:
-                await self.authorize_request(request, Scope.READ, "")
-            except RejectedRequest:
-                if not await self.client_name_for_audit(request):
-                    raise
-        if not rule.max_body_bytes:
+        if operation is Operation.ANALYTICS and not ticket_of(request.scope).who:
+            operation = Operation.LIST  # the body of a stranger is not read
+        named = request.path_params.get("database", "")
+        access = request.scope[_ACCESS_KEY] = await self.admit(
+            request, operation, normalize_database_name_or_id(named)
+        )
+        if named:
+            request.state.database, request.path_params["database"] = named, access.database
+        if not max_body_bytes:
             return await handler(request)
-        body = await read_body(request, rule.max_body_bytes)
+        body = await read_body(request, max_body_bytes)
+        await access.check_again()
         return await handler(BufferedRequest(request.scope, request.receive, body))
+
+
+def access_of(request: Request) -> Access:
+    """Return the access with which `EndpointGuard` has admitted a request."""
+    access: Access = request.scope[_ACCESS_KEY]
+    return access
 
 
 @contextlib.contextmanager

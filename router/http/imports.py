@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -22,13 +23,15 @@ from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.features.transfer import UNNAMED_IMPORT_FILE_DISPLAY_NAME
-from raylite.policies.tokens import Scope
+from raylite.policies.shares import Hold
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.common import ImportedFile, ProgressCallback
+from raylite.router.http.access import Access, Operation
+from raylite.router.http.budget import ticket_of
 from raylite.router.http.endpoints import API_BASE_PATH, DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import error_text
-from raylite.router.http.guard import AccessRule, EndpointGuard, write_audit_record_on_exit
+from raylite.router.http.guard import access_of, write_audit_record_on_exit
 from raylite.router.http.models import (
     AccountIdParameter,
     DatabaseNameOrIdParameter,
@@ -49,7 +52,6 @@ from raylite.router.http.reading import (
 )
 from raylite.router.http.transfers import ExpiringTransferStore, ImportExportDirectory, ImportExportJob
 
-_AUDIT_LOG_ACTION_NAME: Final = "import"
 _UPLOAD_URL_PATH: Final = "/d1-uploads"
 _IMPORT_NOT_FOUND_ADVICE: Final = (
     "The file may have been applied. Check the database before you start a new import."
@@ -69,13 +71,17 @@ class TrackedImportUpload:
     """The uploaded file and the state of one HTTP import, from its `init` request until it expires.
 
     Attributes:
+        disk: Counts the file in the budget of the client.
         etag: The MD5 that the uploaded file must have.
         is_upload_in_progress: Whether the file is being uploaded now.
         is_uploaded: Whether the whole file has arrived with the right MD5.
         import_job: The job that applies the file, once it has started.
     """
 
-    def __init__(self, entry: DatabaseEntry, etag: str, path: Path, spool: ImportExportDirectory) -> None:
+    def __init__(
+        self, entry: DatabaseEntry, etag: str, path: Path, spool: ImportExportDirectory, disk: Hold
+    ) -> None:
+        self.disk = disk
         self.database_catalogue_entry, self.etag, self.path, self._import_export_directory = (
             entry,
             etag,
@@ -91,7 +97,7 @@ class TrackedImportUpload:
         return self.is_upload_in_progress or (self.import_job is not None and not self.import_job.task.done())
 
     @property
-    def is_evictable(self) -> bool:
+    def is_spare(self) -> bool:
         """Whether the import has ended. It is then kept only so that a client can poll for its outcome."""
         return self.import_job is not None and self.import_job.task.done()
 
@@ -112,24 +118,23 @@ class TrackedImportUpload:
 class ImportRoutes:
     """The endpoints that upload, start and poll imports."""
 
-    def __init__(
-        self, management: DatabaseManager, guard: EndpointGuard, spool: ImportExportDirectory
-    ) -> None:
-        self._database_manager, self._access_guard, self._import_export_directory = management, guard, spool
+    def __init__(self, management: DatabaseManager, spool: ImportExportDirectory) -> None:
+        self._database_manager, self._import_export_directory = management, spool
         self._uploads: ExpiringTransferStore[TrackedImportUpload] = ExpiringTransferStore(
             "import", _IMPORT_NOT_FOUND_ADVICE
         )
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the import endpoints."""
-        rule, answers = (
-            AccessRule(Scope.ADMIN, _AUDIT_LOG_ACTION_NAME, audit_denials_only=True),
-            Answered[ImportState | UploadPlace],
-        )
-        endpoints.add("POST", f"{DATABASE_URL_PATH}/import", self.import_database, rule, answers)
-        path, put = f"{_UPLOAD_URL_PATH}/{{key}}", AccessRule(None, max_body_bytes=0)
+        answers = Answered[ImportState | UploadPlace]
+        endpoints.add("POST", f"{DATABASE_URL_PATH}/import", self.import_database, Operation.IMPORT, answers)
         endpoints.add(
-            "PUT", path, self.put_upload, put, signed=True, request_media_type="application/octet-stream"
+            "PUT",
+            f"{_UPLOAD_URL_PATH}/{{key}}",
+            self.put_upload,
+            Operation.SIGNED_URL,
+            max_body_bytes=0,
+            request_media_type="application/octet-stream",
         )
 
     def close(self) -> None:
@@ -159,23 +164,19 @@ class ImportRoutes:
             case Init():
                 found = self._find_upload_awaiting_import(entry, body.etag)
                 if found is None:
-                    return success_response(
-                        await self._create_upload(entry, body, external_base_url(request))
-                    )
+                    return success_response(await self._create_upload(request, entry, body))
                 key = found
         return success_response(
-            await self._start_import(
-                entry, key, body.etag, await self._access_guard.client_name_for_audit(request)
-            )
+            await self._start_import(entry, key, body.etag, access_of(request).ticket.who)
         )
 
     async def put_upload(self, request: Request, key: str) -> Response:
         """Upload the file for an import.
 
-        Send the file as the request body to the `upload_url` that `init` returned. The URL requires no token.
-        The response has the file's MD5 in the `ETag` header.
+        Send the file as the request body to the `upload_url` that `init` returned. The URL requires no token, but
+        stops working when the token of `init` does. The response has the file's MD5 in the `ETag` header.
         """
-        upload = self._uploads.get(key)
+        upload, access = await self._uploads.get_for_signed_url(key, request)
         if upload.is_upload_in_progress or upload.import_job is not None:
             raise RejectedRequest(
                 400,
@@ -183,21 +184,23 @@ class ImportRoutes:
             )
         upload.is_upload_in_progress, upload.is_uploaded = True, False
         try:
-            await _receive_upload(request, upload)
+            await _receive_upload(request, upload, access)
             upload.is_uploaded = True
         finally:
             try:
                 if not upload.is_uploaded:
+                    upload.disk.release()
                     await threads.run_in_thread(lambda: upload.path.unlink(missing_ok=True))
             finally:
                 upload.is_upload_in_progress = False
         self._uploads.restart_expiry_timer(key)
         return Response(headers={"etag": f'"{upload.etag}"'})
 
-    async def _create_upload(self, entry: DatabaseEntry, body: Init, base: str) -> dict[str, str]:
-        path = await self._import_export_directory.allocate_file_path()
+    async def _create_upload(self, request: Request, entry: DatabaseEntry, body: Init) -> dict[str, str]:
+        spool, base = self._import_export_directory, external_base_url(request)
+        path = await spool.allocate_file_path()
         key = self._uploads.add(
-            lambda: TrackedImportUpload(entry, body.etag.lower(), path, self._import_export_directory)
+            access_of(request), partial(TrackedImportUpload, entry, body.etag.lower(), path, spool)
         )
         return {"filename": key, "upload_url": f"{base.rstrip('/')}{API_BASE_PATH}{_UPLOAD_URL_PATH}/{key}"}
 
@@ -262,9 +265,11 @@ class ImportRoutes:
         return found
 
 
-async def _receive_upload(request: Request, upload: TrackedImportUpload) -> None:
+async def _receive_upload(request: Request, upload: TrackedImportUpload, access: Access) -> None:
     """Write the request body to the upload's file. Raises `RejectedRequest` on a timeout or a wrong MD5."""
     digest = hashlib.md5(usedforsecurity=False)
+    upload.disk.release()  # the new file replaces an earlier upload
+    ticket_of(request.scope).memory.grow(2 * _UPLOAD_WRITE_BLOCK_BYTES)
 
     def write(block: bytes) -> None:
         digest.update(block)
@@ -279,6 +284,8 @@ async def _receive_upload(request: Request, upload: TrackedImportUpload) -> None
                 async for block in coalesce_byte_chunks(
                     stream_body(request, limits.HTTP_UPLOAD_BYTES), _UPLOAD_WRITE_BLOCK_BYTES
                 ):
+                    await access.before_step()
+                    upload.disk.grow(len(block))
                     await threads.run_in_thread(write, block)
         except TimeoutError:
             raise RejectedRequest(
@@ -301,11 +308,14 @@ async def _import_uploaded_file(
     """Have the primary apply the uploaded file, and then remove the file."""
     began = time.perf_counter()
     try:
-        with write_audit_record_on_exit(who, _AUDIT_LOG_ACTION_NAME, upload.database_catalogue_entry.name):
+        with write_audit_record_on_exit(
+            who, Operation.IMPORT.value.audit, upload.database_catalogue_entry.name
+        ):
             found = await database.import_file(
                 upload.path, name=UNNAMED_IMPORT_FILE_DISPLAY_NAME, progress=watch
             )
     finally:
+        upload.disk.release()
         await asyncio.to_thread(upload.path.unlink, missing_ok=True)
     return CompletedImport(found, 1000 * (time.perf_counter() - began))
 

@@ -6,19 +6,17 @@ from typing import Any, Literal
 
 from msgspec.structs import replace
 from pydantic import BaseModel, Field
-from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.database_limits import MIN_MAX_BYTES
 from raylite.policies.names import checked_region_name
-from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase, admin_operations
+from raylite.router.http.access import Operation
 from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import strip_directories_from_paths
-from raylite.router.http.guard import AccessRule, EndpointGuard
 from raylite.router.http.models import AccountIdParameter, DatabaseNameOrIdParameter
 from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import (
@@ -60,22 +58,24 @@ class NewFork(BaseModel):
 class OperationRoutes:
     """The endpoints behind the administrative methods of a handle that has a URL."""
 
-    def __init__(self, management: DatabaseManager, guard: EndpointGuard) -> None:
-        self._management, self._guard = management, guard
+    def __init__(self, management: DatabaseManager) -> None:
+        self._management = management
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the endpoints."""
-        for method, path, endpoint, rule in (
-            ("GET", "status", self.get_status, AccessRule(Scope.READ)),
-            ("GET", "time_travel/span", self.get_span, AccessRule(Scope.READ)),
-            ("GET", "usage", self.get_usage, AccessRule(Scope.READ)),
-            ("POST", "fork", self.fork, AccessRule(Scope.ADMIN, "fork")),
-            ("POST", "verify", self.verify, AccessRule(Scope.ADMIN, "verify")),
-            ("PUT", "placement", self.set_placement, AccessRule(Scope.ADMIN, "placement")),
-            ("PUT", "location", self.set_location, AccessRule(Scope.ADMIN, "location")),
-            ("PATCH", "limits", self.set_limits, AccessRule(Scope.ADMIN, "limits")),
+        for method, path, endpoint, operation in (
+            ("GET", "status", self.get_status, Operation.DESCRIBE),
+            ("GET", "time_travel/span", self.get_span, Operation.DESCRIBE),
+            ("GET", "usage", self.get_usage, Operation.DESCRIBE),
+            ("POST", "fork", self.fork, Operation.FORK),
+            ("POST", "verify", self.verify, Operation.VERIFY),
+            ("PUT", "placement", self.set_placement, Operation.SET_PLACEMENT),
+            ("PUT", "location", self.set_location, Operation.SET_LOCATION),
+            ("PATCH", "limits", self.set_limits, Operation.SET_LIMITS),
         ):
-            endpoints.add(method, f"{DATABASE_URL_PATH}/{path}", endpoint, rule, Answered[dict[str, Any]])
+            endpoints.add(
+                method, f"{DATABASE_URL_PATH}/{path}", endpoint, operation, Answered[dict[str, Any]]
+            )
 
     async def get_status(self, account: AccountIdParameter, database: DatabaseNameOrIdParameter) -> Response:
         """Get the regions of a database and the status of its actors.
@@ -110,17 +110,12 @@ class OperationRoutes:
         return success_response(await (await self._open(database)).usage(since or None, until or None))
 
     async def fork(
-        self,
-        request: Request,
-        account: AccountIdParameter,
-        database: DatabaseNameOrIdParameter,
-        body: NewFork,
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: NewFork
     ) -> Response:
         """Create an independent copy of a database.
 
         The result has the fork's `name` and `uuid`. Requires the `admin` scope for all databases.
         """
-        await self._guard.authorize_request(request, Scope.ADMIN, "")
         name = checked_new_database_name(body.name)
         bookmark = str(Bookmark.parse(body.bookmark)) if body.bookmark else None
         fork = await (await self._open(database)).fork(name, bookmark, placement=body.placement)
@@ -135,46 +130,35 @@ class OperationRoutes:
         return success_response(replace(verified, problems=_without_paths(verified.problems)))
 
     async def set_placement(
-        self,
-        request: Request,
-        account: AccountIdParameter,
-        database: DatabaseNameOrIdParameter,
-        body: Placement,
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: Placement
     ) -> Response:
         """Choose where a database runs.
 
         Placement isolates tenants from each other, so this requires the `admin` scope for all databases.
         """
-        await self._guard.authorize_request(request, Scope.ADMIN, "")
         await (await self._open(database)).set_placement(body.placement)
         return success_response({"placement": body.placement})
 
     async def set_location(
-        self,
-        request: Request,
-        account: AccountIdParameter,
-        database: DatabaseNameOrIdParameter,
-        body: Location,
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: Location
     ) -> Response:
         """Start to move a database to another region, or to change its durability.
 
         The change is finished when `moving_to` in the database's status is empty. It can start processes on more
         nodes, so it requires the `admin` scope for all databases.
         """
-        await self._guard.authorize_request(request, Scope.ADMIN, "")
         region = "" if body.region is None else checked_region_name(body.region)
         await admin_operations(await self._open(database)).relocate(region, body.durability or "")
         return success_response(body.model_dump())
 
     async def set_limits(
-        self, request: Request, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: Limits
+        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: Limits
     ) -> Response:
         """Limit the size of a database, make it read-only, or protect it.
 
         The result has all its limits. A tenant must not lift its own limits, so this requires the `admin` scope for all
         databases.
         """
-        await self._guard.authorize_request(request, Scope.ADMIN, "")
         return success_response(
             await (await self._open(database)).set_limits(**body.model_dump(exclude_unset=True))
         )

@@ -12,6 +12,7 @@ import msgspec
 from starlette.requests import Request
 
 from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.policies.errors import Error
 from raylite.policies.features.usage import UsageQuery, UsageRows
 from raylite.policies.placement.location import (
     ANYWHERE,
@@ -90,7 +91,9 @@ class Authorizer(Protocol):
         ...
 
     async def who(self, token: str) -> str:
-        """Return the name of the token's owner, for the audit log.
+        """Return the name of the client, for the audit log and the gateway's budget.
+
+        Requests with the same name share one part of the gateway. Requests without a name share one for each address.
 
         Args:
             token: The bearer token, or "" if the request has none.
@@ -116,7 +119,13 @@ def _call(
 
 async def identify(authorizer: Authorizer, request: Request) -> str:
     """Return the name of a request's client, or "" if the authorizer does not know the client."""
-    return await _call(authorizer.who, request)
+    try:
+        return str(await _call(authorizer.who, request) or "")
+    except Error:
+        raise
+    except Exception:  # only `check` decides about access
+        _LOGGER.exception("Authorizer.who failed, so the request counts as anonymous")
+        return ""
 
 
 async def authorize(authorizer: Authorizer, request: Request, scope: Scope, database: str) -> Leave | None:
@@ -138,19 +147,6 @@ async def authorize(authorizer: Authorizer, request: Request, scope: Scope, data
             type(decision).__name__,
         )
     return None
-
-
-async def authorize_query(
-    authorizer: Authorizer, request: Request, database: str
-) -> tuple[Leave | None, bool]:
-    """Check a request's access to a database, and return `(permission, may_write)`.
-
-    The permission is None if the token may neither read nor write.
-    """
-    leave = await authorize(authorizer, request, Scope.WRITE, database)
-    if leave is not None:
-        return leave, True
-    return await authorize(authorizer, request, Scope.READ, database), False
 
 
 class DatabaseManager(Protocol):

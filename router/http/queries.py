@@ -11,11 +11,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.policies.errors import Error, NotAllowed
-from raylite.policies.tokens import Scope
+from raylite.router.http.access import Operation
 from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, error_response, success_response
 from raylite.router.http.error_text import InvalidQueryRequest, query_error_text
-from raylite.router.http.guard import AccessRule
+from raylite.router.http.guard import access_of
 from raylite.router.http.leftover_pragmas import LeftoverPragmas, Owner
 from raylite.router.http.models import (
     AccountIdParameter,
@@ -25,18 +25,16 @@ from raylite.router.http.models import (
     RawResult,
     Sql,
 )
-from raylite.router.http.ports import Authorizer, DatabaseFinder, authorize_query, identify
+from raylite.router.http.ports import DatabaseFinder
 from raylite.router.http.reading import (
     bearer_token,
     cancel_on_disconnect,
     normalize_database_name_or_id,
-    run_in_thread_if_large,
 )
 from raylite.router.http.request_session import (
     ROWS_AND_COLUMNS_FORMAT,
     HttpRequestDatabaseSession,
-    estimate_response_bytes,
-    format_d1_results,
+    encode_d1_results,
 )
 from raylite.router.http.requests import SqlWithParams, StatementGroup, split_into_statement_groups
 
@@ -56,16 +54,18 @@ SessionBookmarkHeader = Annotated[
 class QueryRoutes:
     """The `query` and `raw` endpoints."""
 
-    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer) -> None:
-        self._database_finder, self._authorizer = databases, authorizer
+    def __init__(self, databases: DatabaseFinder) -> None:
+        self._database_finder = databases
         self._leftover_pragmas = LeftoverPragmas()
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `query` and `raw` endpoints."""
-        # READ admits read-only statements. A custom authorizer may grant WRITE without READ.
-        rule = AccessRule(Scope.READ, alternative_scopes=(Scope.WRITE,))
-        endpoints.add("POST", f"{DATABASE_URL_PATH}/query", self.query, rule, Answered[list[QueryResult]])
-        endpoints.add("POST", f"{DATABASE_URL_PATH}/raw", self.raw, rule, Answered[list[RawResult]])
+        endpoints.add(
+            "POST", f"{DATABASE_URL_PATH}/query", self.query, Operation.QUERY, Answered[list[QueryResult]]
+        )
+        endpoints.add(
+            "POST", f"{DATABASE_URL_PATH}/raw", self.raw, Operation.QUERY, Answered[list[RawResult]]
+        )
 
     async def query(
         self,
@@ -100,32 +100,26 @@ class QueryRoutes:
     async def _run_statements(
         self, request: Request, database: str, body: Sql | Batch, session: str | None, results_format: str
     ) -> Response:
-        _, may_write = await authorize_query(
-            self._authorizer, request, normalize_database_name_or_id(database)
-        )
+        access = access_of(request)
         target = await self._database_finder.find_query_target(normalize_database_name_or_id(database))
         sent = body.batch if isinstance(body, Batch) else [body]
-        groups = await run_in_thread_if_large(
-            partial(_split_into_single_statements, sent), sum(len(one.sql) for one in sent)
+        owner = Owner(target.database_id, (bearer_token(request), access.ticket.who), access.may_write)
+        groups = await access.ticket.client.run(
+            partial(_split_into_single_statements, sent), len(await request.body())
         )
-        who = await identify(self._authorizer, request)
-        owner = Owner(target.database_id, (bearer_token(request), who), may_write)
         statements = self._leftover_pragmas.carry(owner, tuple([one.statements[0] for one in groups]))
         groups = [StatementGroup((one,)) for one in statements]
-        request_session = HttpRequestDatabaseSession(target, session, may_write=may_write)
+        request_session = HttpRequestDatabaseSession(target, session, may_write=access.may_write)
         try:
             asked = await cancel_on_disconnect(request, request_session.run(groups))
+            results = await encode_d1_results(access.ticket, asked, groups, results_format)
         except NotAllowed as error:
             return error_response(
                 InvalidQueryRequest(query_error_text(error)), _bookmark_headers(request_session)
             )
         except Error as error:
             return error_response(error, _bookmark_headers(request_session))
-        headers = _bookmark_headers(request_session)
-        return await run_in_thread_if_large(
-            lambda: success_response(format_d1_results(asked, groups, results_format), headers),
-            estimate_response_bytes(asked),
-        )
+        return success_response(results, _bookmark_headers(request_session))
 
 
 def _split_into_single_statements(sent: Sequence[Sql]) -> list[StatementGroup]:

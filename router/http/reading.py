@@ -7,20 +7,27 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Coroutine, Generator
+from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
 from typing import Any, Final, TypeVar
 
-from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
-from starlette.types import Scope
 
 from raylite.policies import limits
-from raylite.policies.errors import InvalidName, ParameterError
+from raylite.policies.errors import InvalidName, LimitExceeded, Overloaded, ParameterError
 from raylite.policies.names import checked_database_name
+from raylite.router.http.budget import ticket_of
+from raylite.router.http.json_bodies import measure_json
 
 ResultT = TypeVar("ResultT")
-_RUN_IN_THREAD_THRESHOLD_BYTES: Final = 256 << 10
+_COPIES_OF_BODY: Final = 3
+"""A body's text is in memory as it arrived, as decoded strings, and in the query that the gateway sends."""
+_BYTES_PER_JSON_ITEM: Final = 48
+_UNMEASURED_BODY_BYTES: Final = 4 << 10
+"""The size up to which a body is assumed to have as many items as it could."""
+_SMALL_PART_BYTES: Final = 4 << 10
 
 
 class RejectedRequest(Exception):
@@ -40,11 +47,15 @@ def bearer_token(request: Request) -> str:
     return token.strip() if kind.lower() == "bearer" else ""
 
 
-def client_key_for_limits(scope: Scope) -> str:
-    """Return what identifies a client for the gateway's limits: its Authorization header, or else its address."""
-    client = scope.get("client")
-    kind, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
-    return f"{kind.lower()} {token.strip()}".strip() or (client[0] if client else "")
+@contextmanager
+def rejecting(http_status: int) -> Generator[None]:
+    """Turn the budget's errors into `RejectedRequest`. Use this only before any part of the request has run."""
+    try:
+        yield
+    except Overloaded as error:
+        raise RejectedRequest(http_status, f"{error.summary}. Nothing was run. {error.advice}") from None
+    except LimitExceeded as error:
+        raise RejectedRequest(413, f"{error.summary}. Nothing was run. {error.advice}") from None
 
 
 def external_base_url(request: Request) -> str:
@@ -59,31 +70,47 @@ def external_base_url(request: Request) -> str:
     return str(base.replace(scheme=scheme) if scheme in ("http", "https") else base)
 
 
-async def read_body(request: Request, max_body_bytes: int = limits.HTTP_BODY_BYTES) -> bytes:
-    """Return the whole request body.
+async def read_body(request: Request, max_body_bytes: int) -> bytes:
+    """Return the whole JSON body, once the client has the memory and the time to decode it.
 
-    Raises `RejectedRequest` if it exceeds `max_body_bytes`, is too slow or is incomplete.
+    Raises `RejectedRequest` if it exceeds `max_body_bytes` or the client's share, is too slow or is incomplete.
     """
-    body = bytearray()
-    try:
-        async with asyncio.timeout(limits.HTTP_BODY_SECONDS):
-            async for part in request.stream():
-                body += part
-                if len(body) > max_body_bytes:
-                    raise _body_too_large_error(max_body_bytes)
-    except TimeoutError:
-        raise _body_timeout_error() from None
-    except ClientDisconnect:
-        raise _incomplete_body_error() from None
-    return bytes(body)
-
-
-async def run_in_thread_if_large(job: Callable[[], ResultT], size: int) -> ResultT:
-    """Call `job` and return its result.
-
-    If `size`, the bytes that the job handles, is large, use a thread so that other requests can proceed.
-    """
-    return await asyncio.to_thread(job) if size > _RUN_IN_THREAD_THRESHOLD_BYTES else job()
+    ticket, declared = ticket_of(request.scope), request.headers.get("content-length", "")
+    reserved = int(declared) if declared.isdecimal() and len(declared) < 20 else 0
+    if reserved > max_body_bytes:
+        raise _body_too_large_error(max_body_bytes)
+    parts: list[bytes] = []
+    size = 0
+    with rejecting(503):
+        try:
+            ticket.memory.grow(_COPIES_OF_BODY * reserved)
+            async with ticket.waiting_for_client(limits.HTTP_BODY_SECONDS):
+                async for part in request.stream():
+                    size += len(part)
+                    if size > max_body_bytes:
+                        raise _body_too_large_error(max_body_bytes)
+                    if size > reserved:
+                        ticket.memory.grow(_COPIES_OF_BODY * (size - reserved))
+                        reserved = size
+                    if parts and len(parts[-1]) < _SMALL_PART_BYTES:
+                        parts[-1] += part
+                    else:
+                        parts.append(part)
+            body = b"".join(parts)
+        except TimeoutError:
+            raise _body_timeout_error() from None
+        except ClientDisconnect:
+            raise _incomplete_body_error() from None
+        finally:
+            parts.clear()
+        items = size // 2
+        if size > _UNMEASURED_BODY_BYTES:
+            containers, items = await ticket.client.run(partial(measure_json, body), size)
+            if containers > (most := max_body_bytes // limits.HTTP_BODY_BYTES_PER_CONTAINER):
+                raise LimitExceeded("the request body", containers, most, "arrays and objects")
+        ticket.memory.grow(_BYTES_PER_JSON_ITEM * items)
+        await ticket.client.pause()
+    return body
 
 
 async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, ResultT]) -> ResultT:
@@ -92,7 +119,7 @@ async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, Resul
     Disconnects are watched for only after `LONG_QUERY_SECONDS`. The request body must have been read.
     After a disconnect, this raises `RejectedRequest`, whose response no client receives.
     """
-    working = asyncio.create_task(work)
+    working = asyncio.create_task(ticket_of(request.scope).client.metered(work))
     disconnect: asyncio.Task[None] | None = None
     try:
         await asyncio.wait((working,), timeout=limits.LONG_QUERY_SECONDS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from typing import Final
 
 import msgspec
@@ -15,10 +16,13 @@ from raylite.policies.session import (
     SessionState,
     initial_session_state,
 )
+from raylite.router.execution.cursors import RowBatch
 from raylite.router.execution.results import TimedQueryResponse
 from raylite.router.execution.session_order import SessionAsker
+from raylite.router.http.budget import Ticket
 from raylite.router.http.ports import TargetDatabase
 from raylite.router.http.requests import StatementGroup
+from raylite.router.http.results import EncodedJson, encode_results
 
 
 class HttpRequestDatabaseSession:
@@ -95,55 +99,47 @@ ROWS_AND_COLUMNS_FORMAT: Final = "ROWS_AND_COLUMNS"
 JsonValue = None | int | float | str | list[int] | msgspec.Raw
 _JSON_TEXT_BY_BYTE_VALUE: Final = [b"%d," % one for one in range(256)]
 _BLOB_TO_JSON_CHUNK_BYTES: Final = 64 << 10
-_SKIP_VALUE_SIZING_ABOVE_BYTES: Final = 80_000
 
 
-def estimate_response_bytes(asked: TimedQueryResponse) -> int:
-    """Estimate the size of a query's JSON response.
-
-    If the column names of all rows already exceed `_SKIP_VALUE_SIZING_ABOVE_BYTES`, the lengths of the
-    values are not added.
-    """
-    results = asked.answer.results
-    name_bytes = sum(len(one.rows) * sum([8 + len(name) for name in one.columns]) for one in results)
-    if name_bytes > _SKIP_VALUE_SIZING_ABOVE_BYTES:
-        return name_bytes
-    return name_bytes + sum(
-        len(value) for one in results for row in one.rows for value in row if isinstance(value, str | bytes)
-    )
-
-
-def format_d1_results(
-    asked: TimedQueryResponse, groups: Sequence[StatementGroup], results_format: str
-) -> list[dict[str, object]]:
-    """Format a query's results as Cloudflare D1's JSON, with one result for each SQL string of the request.
+async def encode_d1_results(
+    ticket: Ticket,
+    asked: TimedQueryResponse,
+    groups: Sequence[StatementGroup],
+    results_format: str,
+    **extra_fields: object,
+) -> list[EncodedJson]:
+    """Encode a query's results as Cloudflare D1's JSON, with one result for each SQL string of the request.
 
     Each string is a group of statements. A result has the rows of the group's last statement, and the summed changes of
-    all its statements.
+    all its statements. Raise the errors of `encode_results`.
     """
-    formatted: list[dict[str, object]] = []
-    begin = 0
-    for one in groups:
-        end = begin + len(one.statements)
-        results = asked.answer.results[begin:end]
-        meta = _format_d1_result_metadata(asked.answer, results, asked.attempts)
-        formatted.append(
-            {"success": True, "results": _format_d1_rows(results[-1], results_format), "meta": meta}
+    results, has_arrays = asked.answer.results, results_format == ROWS_AND_COLUMNS_FORMAT
+    ends = [*accumulate(len(one.statements) for one in groups)]
+    first_by_last = {end - 1: begin for begin, end in pairwise([0, *ends])}
+    for index, one in enumerate(results):
+        if index not in first_by_last:
+            one.rows.clear()
+
+    def convert(result: Rows, rows: RowBatch) -> Sequence[object]:
+        cells = [[to_json_value(one) for one in row] for row in rows]
+        return cells if has_arrays else [dict(zip(result.columns, row, strict=True)) for row in cells]
+
+    def build(index: int, rows: object) -> object:
+        if index not in first_by_last:
+            return None
+        meta = _format_d1_result_metadata(
+            asked.answer, results[first_by_last[index] : index + 1], asked.attempts
         )
-        begin = end
-    return formatted
+        table = {"columns": results[index].columns, "rows": rows} if has_arrays else rows
+        return {"success": True, "results": table, "meta": meta, **extra_fields}
+
+    encoded = await encode_results(ticket, results, convert, build)
+    return [encoded[index] for index in first_by_last]
 
 
 def d1_error_response_body(text: str) -> dict[str, object]:
     """Return the response body for a failed statement or batch. Cloudflare's D1 binding reads only `error`."""
     return {"success": False, "error": text}
-
-
-def _format_d1_rows(rows: Rows, results_format: str) -> object:
-    cells = [[to_json_value(one) for one in row] for row in rows.rows]
-    if results_format == ROWS_AND_COLUMNS_FORMAT:
-        return {"columns": rows.columns, "rows": cells}
-    return [dict(zip(rows.columns, row, strict=True)) for row in cells]
 
 
 def to_json_value(value: Value) -> JsonValue:

@@ -34,6 +34,8 @@ _LONE_SURROGATE_ESCAPE: Final = re.compile(
     rb"%b(?!%b)|%b(?<!%b.{6})"
     % (_HIGH_SURROGATE_ESCAPE, _LOW_SURROGATE_ESCAPE, _LOW_SURROGATE_ESCAPE, _HIGH_SURROGATE_ESCAPE)
 )
+_SURROGATE_PAIR_BYTES: Final = 12
+_SCAN_BLOCK_BYTES: Final = 64 << 10
 _TOO_MANY_STATEMENTS_MESSAGE: Final = (
     f"the request has more than {limits.BATCH_STATEMENTS:,} statements. Nothing was run. "
     "Split it into smaller requests."
@@ -192,12 +194,21 @@ def _replace_lone_surrogates(text: str) -> str:
     return text if text.isascii() else _SURROGATE_PATTERN.sub("\ufffd", text)
 
 
-def replace_lone_surrogate_escapes(body: bytes) -> bytes:
+def replace_lone_surrogate_escapes(body: bytes) -> bytes | bytearray:
     """Replace each escaped lone surrogate in a JSON body with U+FFFD, because msgspec rejects lone surrogates."""
     if rb"\ud" not in body and rb"\uD" not in body:
         return body
     # With escaped backslashes spelled as numbers, each remaining backslash starts an escape.
-    return _LONE_SURROGATE_ESCAPE.sub(rb"\\ufffd", body.replace(rb"\\", rb"\u005c"))
+    body = body.replace(rb"\\", rb"\u005c")
+    replaced = bytearray(body)
+    for start in range(
+        0, len(body), _SCAN_BLOCK_BYTES
+    ):  # one search of a large body would hold the GIL for seconds
+        stop = start + _SCAN_BLOCK_BYTES
+        for found in _LONE_SURROGATE_ESCAPE.finditer(body, start, stop + _SURROGATE_PAIR_BYTES):
+            if found.start() < stop:
+                replaced[found.start() : found.end()] = rb"\ufffd"
+    return replaced
 
 
 def _checked_parameter_size(value: str | bytes, size: int) -> str | bytes:

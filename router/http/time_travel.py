@@ -9,12 +9,11 @@ from starlette.responses import Response
 
 from raylite.policies.errors import OutcomeUnknown, ParameterError, Unreachable
 from raylite.policies.session import FIRST_PRIMARY
-from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.moments import describe_point_in_time, parse_bookmark_or_none, parse_time_us
+from raylite.router.http.access import Operation
 from raylite.router.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
-from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import AccountIdParameter, DatabaseNameOrIdParameter, Moment, Restored
 from raylite.router.http.ports import DatabaseManager
 from raylite.router.http.reading import normalize_database_name_or_id
@@ -37,12 +36,15 @@ class TimeTravelRoutes:
             "GET",
             f"{DATABASE_URL_PATH}/time_travel/bookmark",
             self.get_bookmark,
-            AccessRule(Scope.READ),
+            Operation.DESCRIBE,
             Answered[Moment],
         )
-        restoring = AccessRule(Scope.ADMIN, "restore")
         endpoints.add(
-            "POST", f"{DATABASE_URL_PATH}/time_travel/restore", self.restore, restoring, Answered[Restored]
+            "POST",
+            f"{DATABASE_URL_PATH}/time_travel/restore",
+            self.restore,
+            Operation.RESTORE,
+            Answered[Restored],
         )
 
     async def get_bookmark(

@@ -48,10 +48,7 @@ class TokenAuthorizer:
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
         """Grant access if the token is valid and has the scope for the database. Return None to deny access."""
-        parts = parse_token(token)
-        if parts is not None and parts[0] not in self._cached_tokens_by_id:
-            await self._refresh_token_cache(parts[0])
-        valid = self.find_valid_token(token)
+        valid = await self._find_or_fetch_token(token)
         if valid is None or not valid.scope.includes(scope):
             return None
         if valid.database_id in ("", database) or await self._resolves_to_database_id(
@@ -61,9 +58,15 @@ class TokenAuthorizer:
         return None
 
     async def who(self, token: str) -> str:
-        """Return the token's name for the audit log, or "" if the token is not valid."""
-        valid = self.find_valid_token(token)
+        """Return the token's name, or "" if the token is not valid."""
+        valid = await self._find_or_fetch_token(token)
         return valid.name if valid else ""
+
+    async def _find_or_fetch_token(self, text: str) -> Token | None:
+        parts = parse_token(text)
+        if parts is not None and parts[0] not in self._cached_tokens_by_id:
+            await self._refresh_token_cache(parts[0])
+        return self.find_valid_token(text)
 
     def find_valid_token(self, text: str) -> Token | None:
         """Return the cached token that matches the bearer token `text`, or None if it is unknown, wrong or expired."""

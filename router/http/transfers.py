@@ -1,8 +1,7 @@
 """The files and background jobs of HTTP imports and exports, which live longer than one request.
 
-Their size and number are limited. A client refers to a transfer by a key that cannot be guessed. A transfer
-expires when it has not been used for some time, and a finished one can be evicted earlier if its slot is
-needed.
+A client refers to a transfer by a key that cannot be guessed. A transfer uses a slot and disk space of its client's
+budget, which can evict it. Otherwise it expires when it has not been used for some time.
 """
 
 from __future__ import annotations
@@ -12,24 +11,27 @@ import contextlib
 import logging
 import secrets
 import shutil
-from collections import OrderedDict
 from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final, Generic, Protocol, TypeVar
+
+from starlette.requests import Request
 
 from raylite.actors.platform import threads
 from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.policies import limits
-from raylite.policies.errors import Error, OutcomeUnknown, Overloaded
+from raylite.policies.errors import Error, OutcomeUnknown
+from raylite.policies.shares import Hold
 from raylite.router.features.files.transfer.common import ProgressCallback, Step
+from raylite.router.http.access import Access
+from raylite.router.http.budget import ticket_of
 from raylite.router.http.error_text import error_text
 from raylite.router.http.reading import RejectedRequest
 
 JobResultT = TypeVar("JobResultT")
-
-_FILE_QUOTA_EXCEEDED_ADVICE: Final = (
-    "Try again after an import has finished or an export has been downloaded."
-)
 
 
 class ImportExportDirectory:
@@ -50,10 +52,10 @@ class ImportExportDirectory:
     async def allocate_file_path(self) -> Path:
         """Return an unused path in this directory for a new import or export file.
 
-        Raises `Overloaded` if the directory exceeds its quota, or `StorageFull` if the disk is full.
+        Raises `StorageFull` if the disk is full.
         """
         async with self._folder_lock:
-            return await threads.run_in_thread(self._allocate_path_within_quota)
+            return await threads.run_in_thread(self._allocate_path)
 
     def start_job(
         self, work: Callable[[ProgressCallback], Coroutine[object, object, JobResultT]]
@@ -70,47 +72,29 @@ class ImportExportDirectory:
         self._file_removal_tasks.add(removing)
         removing.add_done_callback(self._file_removal_tasks.discard)
 
-    async def wait_for_file_removals(self) -> None:
-        """Wait until all files that are being deleted in the background are gone."""
-        await asyncio.gather(*self._file_removal_tasks, return_exceptions=True)
-
     async def close(self) -> None:
         """Cancel all jobs, and remove the directory."""
         tasks = list(self._job_tasks)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self.wait_for_file_removals()
+        await asyncio.gather(*self._file_removal_tasks, return_exceptions=True)
         async with self._folder_lock:  # `allocate_file_path` may be creating the folder.
             if self._is_folder_created:
                 self._is_folder_created = False
                 await threads.run_in_thread(lambda: shutil.rmtree(self._folder, ignore_errors=True))
 
-    def _allocate_path_within_quota(self) -> Path:
+    def _allocate_path(self) -> Path:
         with translate_temp_file_os_errors(self._folder):
             if not self._is_folder_created:
                 self._folder.mkdir(mode=0o700, parents=True)
                 self._is_folder_created = True
-            used_bytes = sum(map(_file_size, self._folder.iterdir()))
-        if used_bytes > limits.HTTP_SPOOL_BYTES:
-            raise Overloaded(
-                f"the gateway has used its quota of {limits.HTTP_SPOOL_BYTES:,} bytes for import and export files",
-                limits.HTTP_SPOOL_BYTES,
-                _FILE_QUOTA_EXCEEDED_ADVICE,
-            )
         return self._folder / secrets.token_hex(8)
 
 
 def _unlink_ignoring_errors(path: Path) -> None:
     with contextlib.suppress(OSError):  # `close` removes a leftover file with the folder
         path.unlink()
-
-
-def _file_size(path: Path) -> int:
-    try:
-        return path.stat().st_size
-    except FileNotFoundError:  # removed since the folder was listed
-        return 0
 
 
 _LOGGER: Final = logging.getLogger(__name__)
@@ -185,12 +169,12 @@ class TrackedImportOrExport(Protocol):
 
     @property
     def is_busy(self) -> bool:
-        """Whether the transfer is in use, and so must not expire."""
+        """Whether the transfer is in use, and so must neither expire nor be evicted."""
         ...
 
     @property
-    def is_evictable(self) -> bool:
-        """Whether this import or export may be discarded before it expires, to make room for a new one."""
+    def is_spare(self) -> bool:
+        """Whether the transfer has done its job, so that it can be evicted even if its client is within its share."""
         ...
 
     @property
@@ -206,6 +190,14 @@ class TrackedImportOrExport(Protocol):
 ImportOrExportT = TypeVar("ImportOrExportT", bound=TrackedImportOrExport)
 
 
+@dataclass
+class _StoredTransfer(Generic[ImportOrExportT]):
+    transfer: ImportOrExportT
+    access: Access
+    holds: ExitStack
+    expiry: asyncio.TimerHandle | None = None
+
+
 class ExpiringTransferStore(Generic[ImportOrExportT]):
     """Holds a gateway's imports or exports under random keys, and discards those that stay unused.
 
@@ -218,75 +210,80 @@ class ExpiringTransferStore(Generic[ImportOrExportT]):
 
     def __init__(self, kind: str, missing_advice: str) -> None:
         self._import_or_export_label, self._transfer_not_found_advice = kind, missing_advice
-        self._transfers: OrderedDict[str, ImportOrExportT] = OrderedDict()
-        self._expiry_timers: dict[str, asyncio.TimerHandle] = {}
+        self._stored: dict[str, _StoredTransfer[ImportOrExportT]] = {}
 
-    def add(self, make: Callable[[], ImportOrExportT]) -> str:
-        """Create an import or export by calling `make`, and return the random key under which it is stored.
+    def add(self, access: Access, make: Callable[[Hold], ImportOrExportT]) -> str:
+        """Store the transfer that `make` creates for a request, and return its random key.
 
-        Raises `Overloaded`, without calling `make`, if the store is full and no entry can be evicted.
+        `make` gets the hold that must count the transfer's file. Raises `Overloaded`, without calling `make`, if the
+        client has used up its share of the slots or of the disk.
         """
-        if len(self._transfers) >= limits.HTTP_TRANSFERS and not self.evict_one():
-            raise Overloaded(
-                f"this gateway has reached its limit of {limits.HTTP_TRANSFERS} "
-                f"unfinished {self._import_or_export_label}s",
-                limits.HTTP_TRANSFERS,
-            )
-        key = secrets.token_hex(RANDOM_TRANSFER_ID_BYTES)
-        self._transfers[key] = make()
+        client, key = access.ticket.client, secrets.token_hex(RANDOM_TRANSFER_ID_BYTES)
+        with ExitStack() as holds:
+            slot = holds.enter_context(client.budget.transfers.take(client.name))
+            disk = holds.enter_context(client.budget.disk.take(client.name))
+            slot.evict = disk.evict = partial(self._evict, key)
+            self._stored[key] = _StoredTransfer(make(disk), access, holds.pop_all())
         self.restart_expiry_timer(key)
         return key
 
     def get(self, key: str) -> ImportOrExportT:
         """Return a transfer and restart its expiry timer. Raises `RejectedRequest` for an unknown key."""
-        if key not in self._transfers:
+        if key not in self._stored:
             raise RejectedRequest(
                 404,
-                f"unknown {self._import_or_export_label}: it has expired, it was started "
+                f"unknown {self._import_or_export_label}: it has expired or was evicted, it was started "
                 "on another gateway, or this gateway has "
                 f"restarted. {self._transfer_not_found_advice}",
             )
         self.restart_expiry_timer(key)
-        return self._transfers[key]
+        return self._stored[key].transfer
+
+    async def get_for_signed_url(self, key: str, request: Request) -> tuple[ImportOrExportT, Access]:
+        """Return a transfer, and the access that started it. The request has no token, so it acts for that client.
+
+        Raises:
+            RejectedRequest: The key is unknown.
+            Unauthorized: The client has lost that access.
+            Overloaded: The client has too many requests in flight.
+        """
+        self.get(key)
+        access = self._stored[key].access
+        await access.check_again()
+        ticket_of(request.scope).pass_to(access.ticket.client)
+        return self.get(key), access
 
     def find_first_matching_key(self, predicate: Callable[[ImportOrExportT], bool]) -> str | None:
         """Return the key of the first transfer that matches a predicate, or None."""
-        return next((key for key, one in self._transfers.items() if predicate(one)), None)
+        return next((key for key, one in self._stored.items() if predicate(one.transfer)), None)
 
     def restart_expiry_timer(self, key: str) -> None:
         """Restart a transfer's expiry timer, unless the transfer has already been dropped."""
-        if key not in self._transfers:
+        if (stored := self._stored.get(key)) is None:
             return
-        if key in self._expiry_timers:
-            self._expiry_timers.pop(key).cancel()
-        self._transfers.move_to_end(key)
+        if stored.expiry is not None:
+            stored.expiry.cancel()
         loop = asyncio.get_running_loop()
-        self._expiry_timers[key] = loop.call_later(
-            self._transfers[key].idle_ttl_seconds, self._expire_unless_busy, key
-        )
-
-    def evict_one(self) -> bool:
-        """Drop the least recently used evictable transfer. Return False if there is none."""
-        key = self.find_first_matching_key(lambda one: one.is_evictable)
-        if key is not None:
-            self._discard_transfer(key)
-        return key is not None
+        stored.expiry = loop.call_later(stored.transfer.idle_ttl_seconds, self._expire_unless_busy, key)
 
     def clear(self) -> None:
-        """Discard all stored imports or exports, and cancel their expiry timers."""
-        for timer in self._expiry_timers.values():
-            timer.cancel()
-        self._expiry_timers.clear()
-        for transfer in self._transfers.values():
-            transfer.discard()
-        self._transfers.clear()
+        """Discard all stored imports or exports."""
+        for key in [*self._stored]:
+            self._discard(key)
+
+    def _evict(self, key: str, force: bool) -> bool:
+        transfer = self._stored[key].transfer
+        if is_evicted := transfer.is_spare or (force and not transfer.is_busy):
+            self._discard(key)
+        return is_evicted
 
     def _expire_unless_busy(self, key: str) -> None:
-        if self._transfers[key].is_busy:
+        if not self._evict(key, force=True):
             self.restart_expiry_timer(key)
-            return
-        self._discard_transfer(key)
 
-    def _discard_transfer(self, key: str) -> None:
-        self._expiry_timers.pop(key).cancel()
-        self._transfers.pop(key).discard()
+    def _discard(self, key: str) -> None:
+        stored = self._stored.pop(key)
+        if stored.expiry is not None:
+            stored.expiry.cancel()
+        stored.holds.close()
+        stored.transfer.discard()

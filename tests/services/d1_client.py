@@ -20,6 +20,7 @@ from raylite.policies.patterns import name_matches_glob
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.application import application
+from raylite.router.http.gate import AdmissionMiddleware
 from raylite.router.http.ports import AllowAllAuthorizer, Authorizer, Leave, TargetDatabase
 from raylite.router.query.router import Router
 
@@ -134,6 +135,7 @@ class Client:
         self.databases, self.system = LocalDatabases(system), system
         self.spool = system.directory / "spool"
         self.application = application(self.databases, authorizer, self.databases, self.spool)
+        self.gate = AdmissionMiddleware(self.application, authorizer)
         self._life = self.application.router.lifespan_context(self.application)
 
     async def send(self, method: str, url: str, body: object = b"", **headers: str) -> Response:
@@ -145,7 +147,7 @@ class Client:
             "path": path, "raw_path": path.encode(), "query_string": query.encode(), "root_path": "",
             "headers": [*host, *given], "server": ("d1", 80),
         }  # fmt: skip
-        return await exchange(self.application, scope, _parts(body))
+        return await exchange(self.gate, scope, _parts(body))
 
     async def post(self, url: str, body: object, **headers: str) -> Response:
         return await self.send("POST", url, body, **headers)

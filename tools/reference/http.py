@@ -32,6 +32,7 @@ OTHER_ROUTES = (
         "`POST /d1/{database}`",
         "The same for Miniflare, which sends the binding's path in the `MF-URL` header.",
     ),
+    ("`GET /system`", "Identify the system that the gateway serves. No token is required."),
     ("`GET /health`, `/ready`, `/metrics`", "Monitor the gateway and the cluster."),
 )
 """The routes that the OpenAPI document does not describe."""

@@ -63,6 +63,8 @@ _CURSOR_TOO_OLD_REASON: Final = "is too old: the changes after it were trimmed"
 _CURSOR_NOT_IN_HISTORY_REASON: Final = (
     "is not in the database's history, which was replaced by a restore or an import"
 )
+FEED_PAGE_QUERY_SQL: Final = (_FEED_POSITION_RANGE_QUERY.sql, _SELECT_FEED_PAGE_SQL)
+"""The statements that read one page. They limit their own result."""
 
 
 @make_json_encodable

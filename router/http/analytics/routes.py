@@ -16,16 +16,16 @@ from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Overloaded, ParameterError
 from raylite.policies.errors.name_rules import is_database_id
 from raylite.policies.features.usage import Comparison, Junction, UsageQuery, UsageRows
-from raylite.policies.tokens import Scope
+from raylite.router.http.access import Operation
+from raylite.router.http.budget import ticket_of
 from raylite.router.http.endpoints import EndpointRegistry
 from raylite.router.http.envelope import replace_unicode_surrogates
-from raylite.router.http.guard import AccessRule, EndpointGuard
+from raylite.router.http.guard import EndpointGuard
 from raylite.router.http.models import GraphqlAnswer, GraphqlBody
 from raylite.router.http.ports import Authorizer, DatabaseManager
 from raylite.router.http.reading import bearer_token
 from raylite.router.http.tokens import TokenAuthorizer
 
-_CONCURRENT_EXECUTIONS: Final = 2
 _MAX_NAMED_DATABASES: Final = 100
 
 
@@ -34,12 +34,17 @@ class GraphqlRoutes:
 
     def __init__(self, management: DatabaseManager, guard: EndpointGuard, authorizer: Authorizer) -> None:
         self._management, self._guard, self._authorizer = management, guard, authorizer
-        self._slots = asyncio.Semaphore(_CONCURRENT_EXECUTIONS)
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the endpoint."""
-        rule = AccessRule(None, max_body_bytes=limits.MAX_GRAPHQL_BODY_BYTES, authenticate_before_body=True)
-        endpoints.add("POST", "/graphql", self.graphql, rule, GraphqlAnswer)
+        endpoints.add(
+            "POST",
+            "/graphql",
+            self.graphql,
+            Operation.ANALYTICS,
+            GraphqlAnswer,
+            max_body_bytes=limits.MAX_GRAPHQL_BODY_BYTES,
+        )
 
     async def graphql(self, request: Request, body: GraphqlBody) -> Response:
         """Query usage with Cloudflare's GraphQL Analytics API.
@@ -62,11 +67,11 @@ class GraphqlRoutes:
             return execute(body, read)
 
         try:
-            async with asyncio.timeout_at(deadline), self._slots:
-                data, messages = await asyncio.to_thread(run)
+            async with asyncio.timeout_at(deadline):
+                data, messages = await ticket_of(request.scope).client.run_on_thread(run)
         except TimeoutError:
             what = f"the analytics request did not finish within {limits.USAGE_READ_SECONDS:g} s"
-            raise Overloaded(what, _CONCURRENT_EXECUTIONS, "Try again with a shorter period.") from None
+            raise Overloaded(what, 0, "Try again with a shorter period.") from None
         errors = [{"message": replace_unicode_surrogates(one)} for one in messages]
         return Response(
             msgspec.json.encode({"data": data, "errors": errors or None}), media_type="application/json"
@@ -101,7 +106,7 @@ class GraphqlRoutes:
 
     async def _permitted_id(self, request: Request, name: str) -> str:
         """Return the id of a database that the client may read, or "" for all. A deleted database keeps its usage."""
-        admitted = await self._guard.authorize_request(request, Scope.READ, name) or name
+        admitted = (await self._guard.admit(request, Operation.DESCRIBE, name)).database or name
         try:
             return admitted and (await self._management.lookup(admitted)).database_id
         except DatabaseNotFound:

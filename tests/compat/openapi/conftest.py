@@ -14,7 +14,6 @@ import uvicorn
 from tests.services.d1_client import Client
 from tests.services.local_system import LocalSystem
 
-from raylite.router.http.gate import AdmissionMiddleware
 from raylite.router.http.ports import AllowAllAuthorizer
 
 START_SECONDS = 60.0
@@ -42,8 +41,9 @@ async def _serve(directory: Path, started: Future[tuple[uvicorn.Server, str]]) -
         system.start_primary()
         await client.begin()
         bound = socket.create_server(("127.0.0.1", 0))
-        gate = AdmissionMiddleware(client.application)
-        configuration = uvicorn.Config(gate, lifespan="off", log_config=None, timeout_graceful_shutdown=5)
+        configuration = uvicorn.Config(
+            client.gate, lifespan="off", log_config=None, timeout_graceful_shutdown=5
+        )
         configuration.load()
         server = uvicorn.Server(configuration)
         started.set_result((server, f"http://127.0.0.1:{bound.getsockname()[1]}"))

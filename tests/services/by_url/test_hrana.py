@@ -281,16 +281,6 @@ def test_closed_or_abandoned_stream_rolls_back(writer, direct, monkeypatch, clos
     assert writer.baton is None if closes else writer.send() == (400, "STREAM_EXPIRED")
 
 
-def test_token_at_its_limit_loses_idle_streams_but_no_transaction(url, writer, monkeypatch):
-    token = new_token("many", "write")
-    monkeypatch.setattr(limits, "HRANA_STREAMS", 200)
-    idle, *busy, last = [Connection(url, token) for _ in range(102)]
-    idle.send()
-    assert [one.run("BEGIN") for one in busy] == [[]] * 100
-    assert (idle.send(), last.send()) == ((400, "STREAM_EXPIRED"), (429, "REQUEST_REJECTED"))
-    assert (busy[0].run("COMMIT"), writer.run("SELECT 1")) == ([], [["1"]])
-
-
 def test_stored_sql_and_responses_are_limited(writer, direct, monkeypatch):
     large = {"type": "store_sql", "sql_id": 1, "sql": " " * (limits.HRANA_STORED_CHARACTERS + 1)}
     monkeypatch.setattr(limits, "HRANA_RESPONSE_BYTES", 1000)

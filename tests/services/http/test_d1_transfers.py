@@ -181,7 +181,7 @@ def test_what_nobody_asks_about_goes_with_its_file(tmp_path: Path, monkeypatch: 
 def test_a_new_export_takes_the_place_of_one_that_was_fetched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "HTTP_TRANSFERS", 2)
+    monkeypatch.setattr(limits, "HTTP_TRANSFERS", 4)
 
     async def case(client: Client) -> None:
         links = [path_of((await exported(client))["result"]["signed_url"]) for _ in range(2)]

@@ -6,6 +6,7 @@ from urllib.parse import urlencode
 
 import pytest
 from tests.services.d1_client import OneToken, served
+from tests.unit.router.http.test_gate import NamedByToken
 
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.policies import limits
@@ -18,7 +19,7 @@ ALL = "SELECT n FROM t ORDER BY n"
 
 @pytest.fixture(autouse=True)
 def quick_checks(monkeypatch):
-    monkeypatch.setattr(limits, "TOKENS_SECONDS", 0.02)
+    monkeypatch.setattr(limits, "ACCESS_RECHECK_SECONDS", 0.01)
 
 
 class Stream:
@@ -96,7 +97,7 @@ def test_live_query_sends_changed_results_and_resumes(tmp_path, monkeypatch):
     async def case(client):
         db, text = await shop(client), "a\n\nevent: error\r\n"
         query = {"sql": "SELECT n FROM t WHERE id > ? ORDER BY id", "params": "[1]"}
-        stream = await Stream(client.application, "watch", query).opened()
+        stream = await Stream(client.gate, "watch", query).opened()
         assert (await stream.data("result"))["results"] == []
         await db.execute("INSERT INTO t VALUES (1, 'unwatched')")
         await db.execute("INSERT INTO t VALUES (2, ?), (3, x'00ff')", [text])
@@ -107,7 +108,7 @@ def test_live_query_sends_changed_results_and_resumes(tmp_path, monkeypatch):
 
         monkeypatch.setattr(limits, "HTTP_HEARTBEAT_SECONDS", 0.01)
         body = {**query, "params": [1]}
-        resumed = await Stream(client.application, "watch", body=body, last_event_id=stream.last_id).opened()
+        resumed = await Stream(client.gate, "watch", body=body, last_event_id=stream.last_id).opened()
         assert [await resumed.block() for _ in range(2)] == [{"": "heartbeat"}] * 2
         await db.execute("DELETE FROM t")
         assert (await resumed.data("result"))["results"] == []
@@ -132,7 +133,7 @@ def test_invalid_request_gets_an_ordinary_error_response(tmp_path):
             ("changes", {}, "", "enable"),
             ("changes", {"after": "junk"}, "", "malformed"),
         ):
-            status, text = await Stream(client.application, path, query, last_event_id=last_id).refusal()
+            status, text = await Stream(client.gate, path, query, last_event_id=last_id).refusal()
             assert status == 400
             assert message in text
 
@@ -143,7 +144,7 @@ def test_change_feed_filters_tables_and_resumes(tmp_path):
     async def case(client):
         db = await shop(client)
         await db.enable_changes("t", "u")
-        stream = await Stream(client.application, "changes", {"table": "T", "after": "now"}).opened()
+        stream = await Stream(client.gate, "changes", {"table": "T", "after": "now"}).opened()
         await db.batch(["INSERT INTO t VALUES (1, x'01'), (2, 2)", "INSERT INTO u VALUES (1)"])
         first, second = await stream.data("change"), await stream.data("change")
         assert (first["table"], first["op"], first["old"]) == ("t", "insert", None)
@@ -154,7 +155,7 @@ def test_change_feed_filters_tables_and_resumes(tmp_path):
         await stream.leave()
 
         resumed = await Stream(
-            client.application, "changes", {"after": "now"}, last_event_id=first["cursor"]
+            client.gate, "changes", {"after": "now"}, last_event_id=first["cursor"]
         ).opened()
         assert [(await resumed.data("change"))["new"] for _ in range(2)] == [{"id": 2, "n": 2}, {"id": 1}]
         await client.leave()
@@ -175,15 +176,15 @@ def test_streams_of_a_read_token_run_in_a_subprocess_and_end_with_the_token(tmp_
     async def case(client):
         db = await shop(client)
         await db.enable_changes("t")
-        assert (await Stream(client.application, "changes", token="other").refusal())[0] == 403
-        writer = await Stream(client.application, "watch", {"sql": ALL}).opened()
+        assert (await Stream(client.gate, "changes", token="other").refusal())[0] == 403
+        writer = await Stream(client.gate, "watch", {"sql": ALL}).opened()
         await writer.data("result")
         token._scopes = (Scope.READ,)
         assert await writer.error() == 403
         assert not isolated
 
-        live = await Stream(client.application, "watch", {"sql": ALL}).opened()
-        feed = await Stream(client.application, "changes", {"after": "now"}).opened()
+        live = await Stream(client.gate, "watch", {"sql": ALL}).opened()
+        feed = await Stream(client.gate, "changes", {"after": "now"}).opened()
         await db.execute("INSERT INTO t VALUES (1, 1)")
         assert [(await live.data("result"))["results"] for _ in range(2)] == [[], [{"n": 1}]]
         assert (await feed.data("change"))["new"] == {"id": 1, "n": 1}
@@ -197,15 +198,16 @@ def test_streams_of_a_read_token_run_in_a_subprocess_and_end_with_the_token(tmp_
 
 def test_streams_have_their_own_limit_and_slow_clients_queue_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "HTTP_STREAMS", 3)
+    monkeypatch.setattr(limits, "HTTP_REQUESTS", 2)
 
     async def case(client):
-        db, gate = await shop(client), AdmissionMiddleware(client.application, max_requests=2)
+        db, gate = await shop(client), AdmissionMiddleware(client.application, NamedByToken())
 
         def watch(token):
             return Stream(gate, "watch", {"sql": "SELECT max(n) AS n FROM t"}, token=token)
 
         slow, second = await watch("a").opened(), await watch("a").opened()
-        assert gate.requests_in_flight == 0
+        assert gate.budget.requests.used == 0
         assert (await watch("a").refusal())[0] == 429
         third = await watch("b").opened()
         assert (await watch("c").refusal())[0] == 429
@@ -237,8 +239,8 @@ def test_event_source_gets_every_position_as_an_event_with_data(tmp_path):
     async def case(client):
         db, query = await shop(client), {"table": "t", "after": "now"}
         await db.enable_changes("t", "u")
-        plain = await Stream(client.application, "changes", query, accept="text/event-stream").opened()
-        source = await Stream(client.application, "changes", query, **EVENT_SOURCE).opened()
+        plain = await Stream(client.gate, "changes", query, accept="text/event-stream").opened()
+        source = await Stream(client.gate, "changes", query, **EVENT_SOURCE).opened()
         start = (await source.data("position"))["cursor"]
         assert source.last_id == start
         assert await plain.block() == {"id": start}
@@ -248,7 +250,7 @@ def test_event_source_gets_every_position_as_an_event_with_data(tmp_path):
             await stream.leave()
 
         await db.execute("INSERT INTO t VALUES (1, 1)")
-        resumed = Stream(client.application, "changes", query, last_event_id=start, **EVENT_SOURCE)
+        resumed = Stream(client.gate, "changes", query, last_event_id=start, **EVENT_SOURCE)
         await (await resumed.opened()).data("position")
         assert (await resumed.data("change"))["new"] == {"id": 1, "n": 1}
         await resumed.leave()
@@ -256,7 +258,7 @@ def test_event_source_gets_every_position_as_an_event_with_data(tmp_path):
     served(tmp_path, case)
 
 
-def test_only_an_event_source_gets_temporary_refusals_as_events(tmp_path, monkeypatch):
+def test_only_an_event_source_gets_temporary_refusals_as_events(tmp_path):
     async def case(client):
         await shop(client)
 
@@ -269,14 +271,15 @@ def test_only_an_event_source_gets_temporary_refusals_as_events(tmp_path, monkey
             assert refused == status
             assert int(fields["retry"]) >= least_retry_ms
 
-        limited = AdmissionMiddleware(client.application, rate=0.001)
+        limited = AdmissionMiddleware(client.application, NamedByToken(), rate=0.001)
         while (status := (await Stream(limited, "watch", {"sql": "SELECT nope"}).refusal())[0]) == 400:
             pass
         await check(limited, status, 100_000)
-        await check(AdmissionMiddleware(client.application, max_requests=0), 503, 1000)
-        gate = AdmissionMiddleware(client.application)
+        gate = client.gate
         assert (await Stream(gate, "watch", {"sql": "SELECT nope"}, **EVENT_SOURCE).refusal())[0] == 400
-        monkeypatch.setattr(limits, "HTTP_STREAMS", 0)
+        gate.budget.event_streams.capacity = 0
         await check(gate, 429, 1000)
+        gate.budget.requests.capacity = 0
+        await check(gate, 503, 1000)
 
     served(tmp_path, case)

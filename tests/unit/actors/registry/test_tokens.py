@@ -140,7 +140,9 @@ def test_a_new_token_is_known_at_once_and_guesses_are_not_all_looked_up() -> Non
         assert all(same), "one token that is new and used by many is no stranger's"
         assert all(one is None or isinstance(one, Overloaded) for one in found)
         assert await system.authorizer.who(made("guess")[1]) == ""
-        assert system.fetched <= before + 2, "whose name is asked for was learnt of before"
+        token, text = made("named")
+        system.tokens.append(token)
+        assert await system.authorizer.who(text) == "named", "a new token's first request has its own budget"
 
     run(case)
 

@@ -11,9 +11,22 @@ import pytest
 from starlette.types import Message, Receive, Scope, Send
 
 from raylite.policies import limits
+from raylite.router.http import budget
+from raylite.router.http import gate as gate_module
 from raylite.router.http.gate import AdmissionMiddleware
 
 Reply = tuple[int, dict[str, str], Any]
+
+
+class NamedByToken:
+    async def who(self, token):
+        return token
+
+
+def make_gate(application, max_requests=limits.HTTP_REQUESTS, **options):
+    gate = AdmissionMiddleware(application, NamedByToken(), **options)
+    gate.budget.requests.capacity = max_requests
+    return gate
 
 
 class Slow:
@@ -58,7 +71,7 @@ async def ask(
 def test_more_requests_than_may_be_under_way_are_refused_at_once_and_none_is_lost() -> None:
     async def case() -> None:
         slow = Slow()
-        gate = AdmissionMiddleware(slow, max_requests=3)
+        gate = make_gate(slow, max_requests=3)
         in_flight = [asyncio.create_task(ask(gate, address=f"192.0.2.{one}")) for one in range(3)]
         await asyncio.sleep(0)
         status, headers, content = await ask(gate)
@@ -68,7 +81,7 @@ def test_more_requests_than_may_be_under_way_are_refused_at_once_and_none_is_los
         slow.go_on.set()
         assert [status for status, _, _ in await asyncio.gather(*in_flight)] == [200] * 3
         assert (await ask(gate))[0] == 200
-        assert (slow.served, gate.requests_in_flight) == (4, 0)
+        assert (slow.served, gate.budget.requests.used) == (4, 0)
 
     asyncio.run(case())
 
@@ -76,11 +89,11 @@ def test_more_requests_than_may_be_under_way_are_refused_at_once_and_none_is_los
 def test_one_caller_has_half_of_the_places_at_most_and_health_needs_none() -> None:
     async def case() -> None:
         slow = Slow()
-        gate = AdmissionMiddleware(slow, max_requests=4)
+        gate = make_gate(slow, max_requests=4)
         in_flight = [asyncio.create_task(ask(gate, authorization="Bearer reader")) for _ in range(2)]
         await asyncio.sleep(0)
         assert (await ask(gate, authorization="Bearer reader"))[0] == 503
-        in_flight += [asyncio.create_task(ask(gate, authorization="Bearer other")) for _ in range(2)]
+        in_flight += [asyncio.create_task(ask(gate, authorization=f"Bearer {one}")) for one in "ab"]
         await asyncio.sleep(0)
         assert (await ask(gate, authorization="Bearer admin"))[0] == 503
         in_flight.append(asyncio.create_task(ask(gate, path="/health")))
@@ -96,7 +109,7 @@ def test_what_a_browser_sends_for_a_page_of_another_site_is_refused() -> None:
     async def case() -> None:
         slow = Slow()
         slow.go_on.set()
-        gate = AdmissionMiddleware(slow)
+        gate = make_gate(slow)
         for site in ("cross-site", "same-site"):
             status, headers, content = await ask(gate, site=site)
             assert (status, "retry-after" in headers, content["errors"][0]["code"]) == (403, False, 7500)
@@ -113,7 +126,7 @@ def test_without_tokens_a_request_must_name_this_machine_and_come_from_no_other_
     async def case() -> None:
         slow = Slow()
         slow.go_on.set()
-        gate = AdmissionMiddleware(slow, local=True)
+        gate = make_gate(slow, local=True)
         for host in ("localhost:8787", "127.0.0.1:8787", "[::1]:8787", "127.9.9.9", "localhost"):
             assert (await ask(gate, host=host))[0] == 200
             assert (await ask(gate, host=host, origin=f"http://{host}"))[0] == 200
@@ -134,12 +147,12 @@ def test_a_request_that_fails_or_whose_caller_leaves_makes_room() -> None:
     async def case() -> None:
         slow = Slow()
         for application in (failing, slow):
-            gate = AdmissionMiddleware(application, max_requests=1)
+            gate = make_gate(application, max_requests=1)
             task = asyncio.create_task(ask(gate))
             await asyncio.sleep(0)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            assert gate.requests_in_flight == 0
+            assert gate.budget.requests.used == 0
 
     asyncio.run(case())
 
@@ -148,7 +161,7 @@ def test_a_request_that_the_servers_end_cuts_is_none_that_clients_repeat() -> No
     """uvicorn said 500, and a restore was done again."""
 
     async def case() -> None:
-        asked = asyncio.create_task(ask(AdmissionMiddleware(Slow())))
+        asked = asyncio.create_task(ask(make_gate(Slow())))
         await asyncio.sleep(0)
         asked.cancel()
         status, _, content = await asked
@@ -170,39 +183,12 @@ def test_a_caller_that_takes_nothing_of_its_answer_gives_its_place_up(
         await asyncio.Event().wait()
 
     async def case() -> None:
-        gate = AdmissionMiddleware(answers, max_requests=1)
+        gate = make_gate(answers, max_requests=1)
         async with asyncio.timeout(10):
             await gate(
                 {"type": "http", "path": "/", "headers": []}, asyncio.Queue[Message]().get, takes_nothing
             )
-        assert gate.requests_in_flight == 0
-
-    asyncio.run(case())
-
-
-def test_answers_that_nobody_takes_keep_more_from_being_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A few hundred long ones were more than a node has memory."""
-    monkeypatch.setattr(limits, "HTTP_HELD_BYTES", 10)
-    offered, taken = asyncio.Event(), asyncio.Event()
-
-    async def answers(scope: Scope, receive: Receive, send: Send) -> None:
-        await send({"type": "http.response.start", "status": 200, "headers": []})
-        await send({"type": "http.response.body", "body": b'"0123456789"'})
-
-    async def takes_late(message: Message) -> None:
-        if "body" in message:
-            offered.set()
-            await taken.wait()
-
-    async def case() -> None:
-        gate = AdmissionMiddleware(answers)
-        scope: Scope = {"type": "http", "path": "/", "headers": []}
-        first = asyncio.create_task(gate(scope, asyncio.Queue[Message]().get, takes_late))
-        await offered.wait()
-        assert (await ask(gate))[0] == 503
-        taken.set()
-        await first
-        assert (await ask(gate))[0] == 200
+        assert gate.budget.requests.used == 0
 
     asyncio.run(case())
 
@@ -211,7 +197,7 @@ def test_a_caller_that_asks_too_often_is_refused_and_others_are_not() -> None:
     async def case() -> None:
         slow = Slow()
         slow.go_on.set()
-        gate = AdmissionMiddleware(slow, rate=2.0)
+        gate = make_gate(slow, rate=2.0)
         assert [(await ask(gate, authorization="Bearer a"))[0] for _ in range(3)] == [200, 200, 429]
         status, headers, content = await ask(gate, "192.0.2.2", "BEARER   a")
         assert (status, headers["retry-after"]) == (429, "1")
@@ -237,7 +223,7 @@ def test_a_long_answer_leaves_in_parts_as_its_caller_takes_them() -> None:
         sent.append(message)
 
     async def case() -> None:
-        await AdmissionMiddleware(answers)(
+        await make_gate(answers)(
             {"type": "http", "path": "/", "headers": []}, asyncio.Queue[Message]().get, send
         )
 
@@ -246,3 +232,47 @@ def test_a_long_answer_leaves_in_parts_as_its_caller_takes_them() -> None:
     assert b"".join(one["body"] for one in bodies) == answer + b"end"
     assert max(len(one["body"]) for one in bodies) <= 64 << 10
     assert [one.get("more_body", False) for one in bodies] == [True] * (len(bodies) - 1) + [False]
+
+
+class Burning:
+    """An application whose requests take CPU time on a fake clock. It records the order in which they run."""
+
+    def __init__(self, monkeypatch):
+        self.cpu_seconds, self.order = 0.0, []
+        monkeypatch.setattr(budget, "thread_time", lambda: self.cpu_seconds)
+
+    async def __call__(self, scope, receive, send):
+        ticket = budget.ticket_of(scope)
+        for _ in range(2 if ticket.who == "greedy" else 1):
+            await ticket.client.pause()
+            self.order.append(ticket.who)
+            self.cpu_seconds += 0.06 if ticket.who == "greedy" else 0.0001
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body", "body": b"{}"})
+
+
+def test_a_client_that_has_used_its_time_waits_and_another_does_not(monkeypatch):
+    async def case():
+        gate = make_gate(application := Burning(monkeypatch))
+        await ask(gate, authorization="Bearer modest")
+        greedy = [asyncio.create_task(ask(gate, authorization="Bearer greedy")) for _ in range(4)]
+        await asyncio.sleep(0)
+        for _ in range(3):
+            await ask(gate, authorization="Bearer modest")
+        assert [status for status, _, _ in await asyncio.gather(*greedy)] == [200] * 4
+        assert application.order == ["modest", "greedy", *["modest"] * 3, *["greedy"] * 7]
+
+    asyncio.run(case())
+
+
+def test_the_wait_for_time_has_a_deadline(monkeypatch):
+    monkeypatch.setattr(limits, "HTTP_TURN_SECONDS", 0.01)
+
+    async def case():
+        gate = make_gate(slow := Slow())
+        gate.budget.client("client a").charge(100.0)
+        monkeypatch.setattr(gate_module, "_MAX_REJECTION_DELAY_SECONDS", 0.0)
+        status, _, content = await ask(gate, authorization="Bearer a")
+        assert (status, "share of the gateway's time" in content["error"], slow.served) == (503, True, 0)
+
+    asyncio.run(case())

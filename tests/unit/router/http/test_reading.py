@@ -13,6 +13,7 @@ from tests.unit.virtual_loop import run
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, OutcomeUnknown, StorageFull
 from raylite.policies.query import Statement
+from raylite.router.http.budget import TICKET_KEY, Budget, Ticket
 from raylite.router.http.ports import TargetDatabase
 from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect
 from raylite.router.http.request_session import HttpRequestDatabaseSession
@@ -35,7 +36,9 @@ def test_what_takes_long_is_cancelled_once_its_caller_has_left(monkeypatch: pyte
 
     async def case() -> None:
         with pytest.raises(RejectedRequest, match="the client disconnected"):
-            await cancel_on_disconnect(Request({"type": "http"}, receive), query())
+            await cancel_on_disconnect(
+                Request({"type": "http", TICKET_KEY: Ticket(Budget().client("a"), "a")}, receive), query()
+            )
         assert ended == ["the query"]
 
     asyncio.run(case())
@@ -54,7 +57,13 @@ def test_what_ends_while_its_caller_waits_is_the_answer(monkeypatch: pytest.Monk
 
     async def case() -> None:
         for seconds in (0.0, 0.05):
-            assert await cancel_on_disconnect(Request({"type": "http"}, receive), query(seconds)) == seconds
+            assert (
+                await cancel_on_disconnect(
+                    Request({"type": "http", TICKET_KEY: Ticket(Budget().client("a"), "a")}, receive),
+                    query(seconds),
+                )
+                == seconds
+            )
 
     asyncio.run(case())
 
