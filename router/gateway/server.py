@@ -68,6 +68,7 @@ class HttpServer:
                 access_log=False,
                 ssl_certfile=options.certificate_path or None,
                 ssl_keyfile=options.private_key_path or None,
+                timeout_keep_alive=limits.HTTP_KEEPALIVE_SECONDS,
                 timeout_graceful_shutdown=limits.HTTP_SHUTDOWN_SECONDS,
             )
             configuration.load()
