@@ -77,9 +77,8 @@ def copy_store(
         return copied_bytes
     for one in source.list(marker.SUCCESSOR_OWNER_MARKERS_FOLDER):
         copy_object(source, target, one.name)
-    copy_object(
-        source, target, marker.FIRST_OWNER_MARKER_NAME
-    )  # last, because a store without it has no owner
+    # The first marker comes last, because a store without it has no owner.
+    copy_object(source, target, marker.FIRST_OWNER_MARKER_NAME)
     return copied_bytes
 
 

@@ -175,9 +175,8 @@ def copy_keys(source: Store, target: Store) -> None:
     """
     withdrawn = _list_key_ids(target, names.WITHDRAWN_KEYS_FOLDER)
     for _ in range(_ATTEMPTS_DURING_ROTATION):
-        for _ in range(
-            2
-        ):  # the second listing finds a key that a rotation of the source has renamed meanwhile
+        # The second listing finds a key that a rotation of the source has renamed meanwhile.
+        for _ in range(2):
             _copy_missing_keys(source, target, withdrawn)
         # A rotation of the target first records the withdrawal, and then lists the keys. So either it sees the
         # copies, or this listing sees the withdrawal.

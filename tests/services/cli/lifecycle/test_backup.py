@@ -11,6 +11,7 @@ import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cold import marker
 from raylite.actors.cold.object_store import STORE_OPENERS_BY_SCHEME
+from raylite.actors.startup import data_format
 from raylite.policies import limits
 from raylite.router.cli.lifecycle import cluster
 from raylite.router.client.process import process
@@ -60,5 +61,8 @@ def test_restore_refuses_a_backup_that_does_not_fit_the_key(
         raylite.connect("shop", create=True).verify()
     monkeypatch.setenv("RAYLITE_COLD_KEY", restored_with)
     monkeypatch.setattr(cluster, "start_system_from_cold_storage", lambda *_, **__: pytest.fail("started"))
+    assert message in refusal("restore", tmp_path / "data/cold", "--data", tmp_path / "restored")
+    # The early check passes if the backup is unreachable at that moment.
+    monkeypatch.setattr(data_format, "check_stored_format_versions", lambda *_: None)
     assert message in refusal("restore", tmp_path / "data/cold", "--data", tmp_path / "restored")
     assert not (tmp_path / "restored/cold").exists()
