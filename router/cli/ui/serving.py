@@ -9,6 +9,7 @@ import asyncio
 import secrets
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 from urllib.parse import parse_qsl, urlencode
@@ -20,6 +21,8 @@ from starlette.requests import HTTPConnection
 from starlette.responses import PlainTextResponse, RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from raylite.actors.platform.machine import describe_exception
+from raylite.policies.errors import Unreachable
 from raylite.router.cli.session import CliSession
 from raylite.router.cli.ui.downloads import DOWNLOAD_ROUTE, PendingDownloads
 from raylite.router.cli.ui.monitor import SystemMonitor
@@ -84,9 +87,12 @@ def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None
         SystemMonitor(partial(session.status_with_busiest_databases, ""), session.list_databases),
         secrets.token_urlsafe(16),
     )
-    app = build_asgi_app(monitor, key)
-    listener = socket.create_server((host, port))
-    server = uvicorn.Server(uvicorn.Config(app, log_level="warning"))
+    try:
+        listener = socket.create_server((host, port))
+    except OSError as error:
+        advice = "Check that --host is an address of this machine, or choose another --port."
+        raise Unreachable(f"cannot listen on {host}:{port}", describe_exception(error), advice) from error
+    server = uvicorn.Server(uvicorn.Config(build_asgi_app(monitor, key), log_level="warning"))
 
     async def run() -> None:
         watching = asyncio.create_task(monitor.run())
@@ -96,4 +102,5 @@ def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None
         finally:
             watching.cancel()
 
-    asyncio.run(run())
+    with suppress(KeyboardInterrupt):
+        asyncio.run(run())

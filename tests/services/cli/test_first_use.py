@@ -1,6 +1,7 @@
 """What the command line does with a new user's guesses, at a terminal and in a script."""
 
 import json
+import socket
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
@@ -145,3 +146,9 @@ def test_script_that_runs_in_a_terminal_is_not_asked(job_control, expected):
         "bash", ["-c", f'set {job_control}; "$0" -c "$1"; true', sys.executable, program]
     ) as shell:
         assert expected in shell.read()
+
+
+def test_ui_names_a_port_that_is_taken(shop):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        assert f"cannot listen on 127.0.0.1:{port}" in cli("ui", "--port", port, status=1).stderr
