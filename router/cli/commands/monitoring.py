@@ -243,7 +243,8 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
     Queries that differ only in their literal values are grouped. If a query scans a whole table, the output shows the
     scan from the query plan. The output suggests an index only if SQLite would use that index.
 
-    The statistics cover the queries that the primary and the replicas have run since their processes started.
+    The statistics cover the stored usage of the last 31 days. For a database in a jurisdiction, a statement can appear
+    as a label. See docs/reference/usage.md.
     """
     from raylite.router.cli.status import reports
     from raylite.router.cli.status.insights import fetch_query_insights as found_insights
