@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import shlex
+import socket
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
+from ipaddress import ip_address
 from typing import Final
+from urllib.parse import urlsplit
 
 import click
 
@@ -22,9 +25,12 @@ class Effect(Enum):
     UNRELATED = auto()
     """The command works only on its arguments, or on a temporary system."""
     READS = auto()
-    STARTS_OR_STOPS = auto()
-    """The command starts or stops the system or its gateway, so the gateway need not be running."""
+    STARTS = auto()
+    """The command starts the system or its gateway, so no gateway need respond."""
     CHANGES = auto()
+    """The command loses no data, so a script may run it while the gateway on this machine is stopped."""
+    DESTROYS = auto()
+    """The command can delete or replace data. A closed port does not excuse it, because that may be a broken tunnel."""
 
 
 _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]] = {
@@ -36,18 +42,21 @@ _EFFECTS: Final[Mapping[str, Effect | Callable[[Mapping[str, object]], Effect]]]
         ("export", "info", "insights", "list", "logs", "migrations list", "queries", "status"), Effect.READS
     ),
     **dict.fromkeys(("time-travel info", "token list", "top", "usage", "verify"), Effect.READS),
-    **dict.fromkeys(("down", "restore", "serve", "up"), Effect.STARTS_OR_STOPS),
+    **dict.fromkeys(("restore", "up"), Effect.STARTS),
+    **dict.fromkeys(("backup", "cancel", "create", "down", "drain", "fork", "move"), Effect.CHANGES),
+    **dict.fromkeys(("rebalance", "replace-follower", "token create", "ui", "undelete"), Effect.CHANGES),
     "durability": lambda given: Effect.CHANGES if given["choice"] else Effect.READS,
     "placement": lambda given: Effect.CHANGES if given["mode"] else Effect.READS,
-    "recover": lambda given: Effect.CHANGES if given["name"] else Effect.STARTS_OR_STOPS,
+    "recover": lambda given: Effect.DESTROYS if given["name"] else Effect.STARTS,
+    "serve": lambda given: Effect.CHANGES if given["stop"] else Effect.STARTS,
     "tail": lambda given: Effect.CHANGES if given["enable"] else Effect.READS,
 }
-"""Every other command counts as one that changes the system. A new command is therefore checked by default."""
+"""Every other command counts as one that destroys data. A new command therefore gets the strictest check."""
 
 
 def effect_of(context: click.Context) -> Effect:
     """Return the effect of a command with the arguments that it was given."""
-    effect = _EFFECTS.get(_command_name(context), Effect.CHANGES)
+    effect = _EFFECTS.get(_command_name(context), Effect.DESTROYS)
     return effect if isinstance(effect, Effect) else effect(context.params)
 
 
@@ -72,7 +81,7 @@ def refuse_change_meant_for_another_system(context: click.Context) -> None:
         gateway = DatabaseUrl.parse(url).gateway
         named = _system_id_at(gateway)
     except Error as error:
-        if effect is Effect.STARTS_OR_STOPS:
+        if effect is Effect.STARTS or (effect is Effect.CHANGES and _is_closed_port_on_this_machine(url)):
             return
         raise Unreachable(
             f"cannot tell whether {URL_VARIABLE} names the local system",
@@ -96,6 +105,25 @@ def _system_id_at(gateway: str) -> str:
     from raylite.router.remote.gateway import GatewayClient
 
     return background.run(GatewayClient(gateway, token="").system_id(limits.CONNECT_TIMEOUT_SECONDS))
+
+
+def _is_closed_port_on_this_machine(url: str) -> bool:
+    import psutil
+
+    own = {one.address for addresses in psutil.net_if_addrs().values() for one in addresses}
+    try:
+        parts = urlsplit(DatabaseUrl.parse(url).gateway)
+        place = (parts.hostname, parts.port or (443 if parts.scheme == "https" else 80))
+        hosts = {str(found[4][0]) for found in socket.getaddrinfo(*place)}
+        if all(host in own or ip_address(host).is_loopback for host in hosts):
+            socket.create_connection(place, limits.CONNECT_TIMEOUT_SECONDS, all_errors=True).close()
+    except (
+        ExceptionGroup
+    ) as failures:  # `localhost` can also have an IPv6 address that the machine cannot use
+        return failures.subgroup(ConnectionRefusedError) is not None
+    except (OSError, UnicodeError, Error):
+        pass
+    return False
 
 
 def _local_system_id() -> str | None:

@@ -25,11 +25,13 @@ LEAVE_THE_SYSTEM_ALONE = {
     *("info", "insights", "list", "logs", "queries", "status", "time-travel info", "token list", "top", "verify"),
     *("durability", "placement", "tail"),  # without a new value
 }  # fmt: skip
-NEED_NO_GATEWAY = {"down", "recover", "restore", "serve", "up"}
+NEED_NO_GATEWAY = {"recover", "restore", "serve", "up"}
+DESTROY = {"delete", "recover shop", "resolve", "time-travel restore", "token revoke"}
 OTHER_FORMS = [
     "durability shop region",
     "placement shop shared",
     "recover shop",
+    "serve --stop",
     "tail shop --table t --enable",
 ]
 EVERY_COMMAND = [path.removeprefix("raylite ") for path in COMMANDS if path not in GROUPS]
@@ -62,6 +64,13 @@ def dead_url():
         yield f"http://127.0.0.1:{unused.getsockname()[1]}"
 
 
+@pytest.fixture(scope="module")
+def mute_url():
+    """A server that tells no system's id, like the gateway of an earlier release."""
+    with serving(JSONResponse({}, 404)) as url:
+        yield url
+
+
 def replace_body(line, monkeypatch):
     """Return a command's words with any required values, and a list that gets an item when the command runs."""
     words, command, ran = line.split(), main, []
@@ -78,12 +87,18 @@ def replace_body(line, monkeypatch):
 
 @pytest.mark.parametrize("line", EVERY_COMMAND + OTHER_FORMS)
 def test_command_follows_the_url_or_changes_nothing_or_checks_the_system(
-    line, own_url, other_url, dead_url, monkeypatch, tmp_path
+    line, own_url, other_url, dead_url, mute_url, monkeypatch, tmp_path
 ):
     words, ran, options = replace_body(line, monkeypatch)
     is_checked = "url" not in options and line not in LEAVE_THE_SYSTEM_ALONE
-    needs_gateway = is_checked and line not in NEED_NO_GATEWAY
-    for url, status in ((own_url, 0), (other_url, 3 * is_checked), (dead_url, 1 * needs_gateway), ("", 0)):
+    statuses = {
+        "": 0,
+        own_url: 0,
+        other_url: 3 * is_checked,
+        dead_url: 1 * (line in DESTROY),
+        mute_url: 1 * (is_checked and line not in NEED_NO_GATEWAY),
+    }
+    for url, status in statuses.items():
         monkeypatch.setenv("RAYLITE_URL", url)
         ran.clear()
         cli(*words, status=status)
@@ -93,10 +108,29 @@ def test_command_follows_the_url_or_changes_nothing_or_checks_the_system(
         cli(*words, "--data", tmp_path)
 
 
-def test_new_command_is_checked_without_a_declaration(own_url, other_url, monkeypatch):
+def test_new_command_is_checked_without_a_declaration(own_url, other_url, dead_url, monkeypatch):
     monkeypatch.setitem(main.commands, "new", Command("new", examples=[], callback=pytest.fail))
     monkeypatch.setenv("RAYLITE_URL", other_url)
     assert "names another one" in refusal("new")
+    monkeypatch.setenv("RAYLITE_URL", dead_url)
+    cli("new", status=1)
+
+
+def test_script_can_prepare_its_system_before_it_starts_the_gateway(own_url, dead_url, monkeypatch):
+    monkeypatch.setenv("RAYLITE_URL", f"{dead_url.replace('127.0.0.1', 'localhost')}/db/early")
+    cli("create", "early")
+    cli("token", "create", "early", "--scope", "write", "--database", "early")
+    assert "early" in raylite.list_databases()
+
+
+def test_closed_port_of_another_machine_excuses_nothing(own_url, monkeypatch):
+    def unreachable(gateway):
+        raise raylite.Unreachable(gateway, "the connection was refused")
+
+    monkeypatch.setattr(effects, "_system_id_at", unreachable)
+    monkeypatch.setattr(socket, "create_connection", pytest.fail)
+    monkeypatch.setenv("RAYLITE_URL", "http://192.0.2.1:8787/db/shop")
+    assert "cannot tell" in cli("create", "shop", status=1).stderr
 
 
 def test_every_declared_command_exists():
@@ -129,15 +163,14 @@ def test_script_for_the_same_system_works_with_any_token(token, own_url, monkeyp
     assert "scratch" not in raylite.list_databases()
 
 
-def test_url_that_tells_no_system_is_refused(own_url, dead_url, monkeypatch):
+def test_url_that_tells_no_system_is_refused(own_url, dead_url, mute_url, monkeypatch):
     raylite.connect("kept", create=True)
     with (
-        serving(JSONResponse({}, 404)) as older_release,
         serving(JSONResponse({"result": {}})) as another_program,
         socket.create_server(("127.0.0.1", 0)) as silent,
     ):
         hanging = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        for url in (dead_url, older_release, another_program, hanging, "http://me:secret@127.0.0.1/db/kept"):
+        for url in (dead_url, mute_url, another_program, hanging, "http://me:secret@127.0.0.1/db/kept"):
             monkeypatch.setenv("RAYLITE_URL", url)
             message = " ".join(cli("delete", "kept", "--yes", status=1).stderr.split())
             assert "cannot tell whether RAYLITE_URL names the local system" in message
