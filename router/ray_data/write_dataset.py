@@ -56,6 +56,7 @@ def write_dataset(
         ```python
         import ray.data
 
+        raylite.init()  # or Ray Data would start a Ray cluster of its own
         assert raylite.write_dataset(ray.data.range(1000), "shop", "numbers").rows == 1000
         ```
     """
