@@ -1,22 +1,48 @@
-"""Every Python and shell example of the README and the tutorial runs as written, and prints what the page shows.
+"""The examples of `--help` and of the manual run through the real command, and print what their page shows.
 So does `examples/agents.py`.
 
-Two things differ from a reader's machine. pip takes the dependencies from this environment instead of an index, and
-the README's `pytest` selects one test file, because this test must not run the whole suite again.
+tests/example_setups.py has what each example needs, and lists those that cannot run.
 """
 
+import json
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
 import sysconfig
-from itertools import groupby
+import tempfile
+import urllib.request
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 
+import psutil
 import pytest
-from tests.doc_examples import ROOT, examples, reader_environment, run
+from tests.doc_examples import ROOT, examples, program, reader_environment, run
+from tests.example_setups import DATABASES, SOURCES, runnable, starts_its_own_system, steps
+from tests.unit.s3_server import Server
+
+import raylite
+from raylite.actors.cluster import ray_node
+from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES, RAY_OBJECT_STORE_BYTES
+from raylite.router.cli.lifecycle.cluster import find_free_ports
+
+pytestmark = pytest.mark.timeout(600)
 
 CLONE = ("actors", "policies", "router", "src", "tests", "pyproject.toml", "README.md", "LICENSE")
+START_RAY_NODE = """#!/bin/sh
+export {settings}
+if [ "$1" = --head ]; then
+    export RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0  # or Ray replaces 127.0.0.1 with the machine's outward address
+    set -- "$@" --node-ip-address=127.0.0.1 --port={port} --temp-dir={temp_dir} --include-dashboard=false
+else
+    export RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=1 RAYLITE_DATA="$HOME/disk-$$"
+    set -- "$@" --node-ip-address=127.0.0.2
+fi
+exec {ray} start "$@" --dashboard-agent-listen-port=0 --object-store-memory={memory} --disable-usage-stats
+"""
 
 
 @pytest.fixture
@@ -24,22 +50,134 @@ def environment(tmp_path):
     return reader_environment(tmp_path)
 
 
-def run_page(page, folder, environment):
-    """Run the examples in order. Consecutive Python examples share one interpreter."""
-    found = examples(page)
-    assert {one.language for one in found} == {"python", "sh"}
-    for language, group in groupby(found, key=lambda one: one.language):
-        _, code, output = map("".join, zip(*group, strict=True))
-        options = {"cwd": folder, "env": environment, "timeout": 200}
-        if language == "python":
-            assert run(["python", "-c", code], **options) == output
-        else:
-            for line in code.splitlines():  # `bash -e` would ignore a failure on the left of &&
-                run(["bash", "-o", "pipefail", "-c", line], **options)
+@pytest.fixture(scope="module")
+def s3():
+    with Server() as server:
+        yield server.endpoint
 
 
-@pytest.mark.timeout(400)
+@contextmanager
+def reader(folder, s3):
+    """Yield the variables of a reader who has an S3 server. Afterwards, end everything that the reader started."""
+    variables = reader_environment(folder) | {
+        "AWS_ENDPOINT_URL": s3,
+        "AWS_REGION": "us-east-1",
+        "AWS_ACCESS_KEY_ID": "test",
+        "AWS_SECRET_ACCESS_KEY": "test",
+    }
+    # Ray's sockets need a short path.
+    with tempfile.TemporaryDirectory(prefix="ex", dir="/tmp", ignore_cleanup_errors=True) as temp_dir:
+        (port,), script = find_free_ports(1), folder / "home/bin/start-ray-node"
+        script.parent.mkdir()
+        script.write_text(
+            START_RAY_NODE.format(
+                settings=shlex.join(map("=".join, RAY_NODE_ENVIRONMENT_VARIABLES.items())),
+                ray=shlex.join(ray_node.RAY_COMMAND),
+                port=port,
+                temp_dir=temp_dir,
+                memory=RAY_OBJECT_STORE_BYTES,
+            )
+        )
+        script.chmod(0o755)
+        variables |= {
+            "HEAD": ray_node.zero_pad_loopback_ip(f"127.0.0.1:{port}"),
+            "PATH": os.pathsep.join([str(script.parent), variables["PATH"]]),
+            "TMPDIR": temp_dir,
+            "RAY_TMPDIR": temp_dir,
+        }
+        try:
+            yield variables
+        finally:
+            kill_processes_with_home(variables["HOME"])
+
+
+def kill_processes_with_home(home):
+    """Kill the processes that inherited a test's private home directory, and their descendants."""
+    found = set()
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            if process.environ().get("HOME") == home:
+                found |= {process, *process.children(recursive=True)}
+    for process in found:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+    psutil.wait_procs(found, timeout=10)
+
+
+def run_source(source, folder, variables, port=None):
+    """Run the examples of a source in a new folder, with empty buckets."""
+    free_port, spare_port = find_free_ports(2)
+    code, output = program(steps(source, port or free_port, spare_port))
+    for bucket in set(re.findall(r"s3://([\w-]+)", code)):
+        request = urllib.request.Request(f"{variables['AWS_ENDPOINT_URL']}/{bucket}", method="PUT")
+        urllib.request.urlopen(request, timeout=20).close()
+    variables = variables | {"PORT": str(port or free_port), "SPARE_PORT": str(spare_port)}
+    (folder / "work").mkdir()
+    try:
+        # A file, because the programs that an example leaves running would keep a pipe open.
+        with (folder / "printed").open("w") as file:
+            options = {"cwd": folder / "work", "env": variables, "stdout": file, "timeout": 550}
+            status = subprocess.call([sys.executable, "-c", code], **options)
+        assert status == 0, "The captured stderr shows which example failed."
+    finally:
+        reset = urllib.request.Request(f"{variables['AWS_ENDPOINT_URL']}/moto-api/reset", method="POST")
+        urllib.request.urlopen(reset, timeout=20).close()
+    if output:
+        forwarded_by_ray = ("(", "\x1b")
+        printed = (folder / "printed").read_text().splitlines()
+        assert [line for line in printed if not line.startswith(forwarded_by_ray)] == output.splitlines()
+    return port or free_port
+
+
+def sources(*, own_system):
+    found = [one for one in SOURCES if runnable(one) and starts_its_own_system(one) == own_system]
+    return pytest.mark.parametrize("source", found, ids=lambda source: re.sub("[ /]", "-", source))
+
+
+class TestOnOneSystem:
+    """The class ends the system, so that the other tests can start theirs."""
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def running(tmp_path_factory, s3):
+        with reader(tmp_path_factory.mktemp("examples"), s3) as variables:
+            (port,) = find_free_ports(1)
+            options = {"env": variables, "timeout": 300}
+            run(["raylite", "up", "--no-dashboard", "--placement", "shared", "--http", str(port)], **options)
+            made = run(["raylite", "token", "create", "tests", "--scope", "admin", "--json"], **options)
+            yield variables, port, json.loads(made)["token"]
+
+    @sources(own_system=False)
+    def test_examples(self, source, running, tmp_path):
+        variables, port, token = running
+        url, text = f"http://127.0.0.1:{port}/db/", "\n".join(one.code for one in runnable(source))
+        for name in raylite.list_databases(f"{url}*", token=token):
+            with raylite.connect(url + name, token=token) as database:
+                database.set_limits(protected=False)
+            raylite.delete_database(url + name, token=token)
+        if not source.startswith("docs/guides/"):
+            for name, sql in DATABASES.items():
+                with raylite.connect(url + name, token=token, create=True) as database:
+                    database.exec(sql)
+            variables = variables | {"RAYLITE_TOKEN": token, "EARLIER": datetime.now(UTC).isoformat()}
+        options = {"env": variables, "timeout": 100}
+        try:
+            used = run_source(source, tmp_path, variables, None if "raylite serve" in text else port)
+            if used != port:
+                run(["raylite", "serve", "--stop", "--port", str(used)], **options)
+        finally:
+            for name in re.findall(r"token create (\w+)", text):
+                subprocess.run(["raylite", "token", "revoke", name], check=False, **options)
+
+
+@sources(own_system=True)
+def test_examples_that_start_a_system(source, tmp_path, s3):
+    with reader(tmp_path, s3) as variables:
+        run_source(source, tmp_path, variables)
+
+
 def test_readme_examples(tmp_path, environment):
+    """pip takes the dependencies from this environment, and `pytest` selects one file instead of the whole suite."""
     clone, venv = tmp_path / "clone", tmp_path / "venv"
     clone.mkdir()
     ignored = shutil.ignore_patterns("__pycache__", "*.egg-info", "node_modules")
@@ -60,22 +198,17 @@ def test_readme_examples(tmp_path, environment):
         "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this as --no-build-isolation
         "PYTEST_ADDOPTS": "--numprocesses=0 tests/unit/policies/test_names.py",
     }
-    run_page("README.md", clone, environment)
+    options = {"cwd": clone, "env": environment, "timeout": 200}
+    for one in examples("README.md"):
+        if one.language == "sh":
+            for line in one.code.splitlines():  # `bash -e` would ignore a failure on the left of &&
+                run(["bash", "-o", "pipefail", "-c", line], **options)
+        else:
+            assert run(["python", "-c", one.code], **options) == one.output
     installed = run(["python", "-c", "import raylite; print(raylite.__file__)"], env=environment, timeout=100)
     assert Path(installed.strip()).is_relative_to(clone)
 
 
-@pytest.mark.timeout(400)
-def test_tutorial_examples(tmp_path, environment):
-    try:
-        run_page("docs/tutorial.md", tmp_path, environment)
-    except BaseException:
-        subprocess.run(["raylite", "down"], env=environment, timeout=150, check=False)
-        raise
-    assert (tmp_path / "shop.db").read_bytes().startswith(b"SQLite format 3")
-
-
-@pytest.mark.timeout(400)
 def test_agents_answer_each_other(tmp_path, environment):
     environment["RAYLITE_DATA"] = str(tmp_path / "data")
     command = [sys.executable, ROOT / "examples/agents.py"]

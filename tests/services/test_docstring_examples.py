@@ -29,7 +29,7 @@ INSERT INTO orders VALUES (1, 'ada', 3), (2, 'grace', 5);
 """
 NEED_RAY = ("raylite.init", "raylite.query_all", "raylite.read_sql", "raylite.write_dataset")
 NEED_RAY += ("raylite.drain_node", "raylite.undrain_node")
-"""These examples would start Ray, so they are only compiled."""
+"""tests/cluster/test_examples.py runs these examples."""
 EXAMPLE = re.compile(r"^Example:\n +```python\n(.+?)\n +```$", re.MULTILINE | re.DOTALL)
 
 
@@ -51,21 +51,26 @@ def test_every_example_of_the_public_api_runs(tmp_path: Path) -> None:
         "raylite.serve.TaskQueue",
         "raylite_db",
     }
+    page = (Path(__file__).parents[2] / "docs/reference/python.md").read_text()
+    sections = [one for one in re.split(r"^#+ ", page, flags=re.MULTILINE) if "**Example**" in one]
+    covered = {*passed, *NEED_RAY, "raylite.local"}
+    names = [one.split()[0] for one in sections]
+    assert [name for name in names if not any(f".{one}".endswith(f".{name}") for one in covered)] == []
 
 
 def public_objects() -> Iterator[tuple[str, object]]:
     import pytest_raylite
     import raylite
-    from raylite import dbapi, serve
+    from raylite import dbapi, http, migrations, serve, sqlalchemy
 
     yield "raylite_db", pytest_raylite.raylite_db
-    for module in (raylite, dbapi, serve):
+    for module in (raylite, dbapi, http, migrations, serve, sqlalchemy):
         for name in module.__all__:
             value = getattr(module, name)
             yield f"{module.__name__}.{name}", value
             if inspect.isclass(value) and value.__module__.startswith("raylite."):
                 for member, found in inspect.getmembers(value):
-                    if not member.startswith("_"):
+                    if not member.startswith("_") and not inspect.ismethoddescriptor(found):  # as of `str`
                         yield f"{module.__name__}.{name}.{member}", found
 
 

@@ -1,15 +1,14 @@
 """The Python examples of the guides run against `raylite.local()` and print what the guides show.
 
-tests/cluster/test_guide_examples.py runs the guides that have commands or Ray tasks.
+tests/cluster/test_examples.py runs the guides that have commands or Ray tasks.
 """
 
 import sys
 
 import pytest
-from tests.doc_examples import GUIDES, examples, needs_ray, program, run
+from tests.doc_examples import CONTINUED_IN_THE_REFERENCE, GUIDES, examples, needs_ray, program, run
 
 WITHOUT_RAY = [page.stem for page in GUIDES if not needs_ray(page)]
-CONTINUED_IN_THE_REFERENCE = {"live-queries": "changes", "vector-search": "vector-search"}
 
 VISIT_THE_WEB_APPLICATION = """
 from fastapi.testclient import TestClient
@@ -28,6 +27,16 @@ with TestClient(logged_in) as client:
     assert not query("mine", "DELETE FROM orders").json()["success"]
     assert query("mine", "SELECT count(*) AS n FROM orders").json()["result"][0]["results"] == [{"n": 2}]
     assert query("tenant-globex", "SELECT 1").status_code == 401
+"""
+NAMES_FOR_FRAGMENTS = """
+import raylite
+
+raylite.local()
+statement = raylite.connect("shop", create=True).prepare("SELECT 1")
+
+def show(result):
+    print(result.rows)
+    raise SystemExit
 """
 USE_THE_DJANGO_SETTING = """
 from django import conf, db
@@ -51,6 +60,14 @@ def test_guide_examples_print_what_the_guide_shows(guide, tmp_path):
         code += "import raylite\n" + VISIT_THE_WEB_APPLICATION + USE_THE_DJANGO_SETTING
     start = "__import__('raylite').local()\n"  # the guide must have its own imports
     assert run([sys.executable, "-c", start + code], cwd=tmp_path, timeout=100) == output
+
+
+@pytest.mark.parametrize("page", CONTINUED_IN_THE_REFERENCE.values())
+def test_other_blocks_of_the_continuing_pages_run(page, tmp_path):
+    for example in examples(f"docs/reference/{page}.md"):
+        if example.language != "python":
+            code = NAMES_FOR_FRAGMENTS + example.code
+            assert run([sys.executable, "-c", code], cwd=tmp_path, timeout=100) == "[(1,)]\n"
 
 
 def test_pytest_example_passes(tmp_path):
