@@ -137,4 +137,4 @@ def _local_system_id() -> str | None:
             return api.settings().system_id
     except (Unreachable, UnsupportedVersion):
         record = DataDirectory(data_directory(None)).read_contents().system_record
-        return record and record.system_id
+        return record.system_id if record else None
