@@ -16,7 +16,7 @@ PREREQUISITES = {
     "compat-ui": ("chromium",),
     "wan": ("root", "ip", "/usr/sbin/sshd", "rsync"),
 }
-DEADLINE_MINUTES = {"compat-django": 60, "compat-programs": 40, "wan": 40}
+DEADLINE_MINUTES = {"cluster/examples": 60, "compat-django": 60, "compat-programs": 40, "wan": 40}
 DEFAULT_DEADLINE_MINUTES = 30
 
 
