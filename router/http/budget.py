@@ -25,6 +25,10 @@ TICKET_KEY: Final = "raylite.ticket"
 _RATE_BURST_SECONDS: Final = 1.0
 """An idle client may send as many requests at once as its rate allows in this time."""
 _CPU_BURST_SECONDS: Final = 0.05
+_MAX_SLOWDOWN: Final = 8.0
+_SECONDS_PER_REJECTION: Final = 0.005
+_REJECTION_BURST_SECONDS: Final = 0.25
+_MAX_REJECTION_DELAY_SECONDS: Final = 2.0
 _SHARE_OF_ONLY_CLIENT: Final = 0.9
 """The part of the event loop's time that a client gets while no other is active. In the rest, others can arrive."""
 _ACTIVE_SECONDS: Final = 2.0
@@ -53,6 +57,7 @@ class Budget:
         self._clients: OrderedDict[str, Client] = OrderedDict()
         self._last_client: Client | None = None
         self._last_switch_at = -math.inf
+        self._recent_seconds = self._recent_cpu_seconds = _SLICE_SECONDS
 
     def client(self, name: str) -> Client:
         """Return the client with this name. Forgetting an old client forgives its debts, but not what it holds."""
@@ -62,6 +67,17 @@ class Budget:
                 self._clients.popitem(last=False)
         self._clients.move_to_end(name)
         return client
+
+    def loop_seconds(self, cpu_seconds: float, seconds: float) -> float:
+        """Return the event loop's time that a slice counts as, given its CPU time and its duration.
+
+        On a busy machine the loop gets only part of a core, and a share of CPU time would never be reached. The
+        slowdown is an average, because a slice that was preempted is not to blame for that.
+        """
+        kept = 0.5 if self._recent_seconds > 1.0 else 1.0
+        self._recent_seconds = kept * self._recent_seconds + seconds
+        self._recent_cpu_seconds = kept * self._recent_cpu_seconds + cpu_seconds
+        return cpu_seconds * min(_MAX_SLOWDOWN, max(1.0, self._recent_seconds / self._recent_cpu_seconds))
 
     def cpu_share(self, client: Client, now: float) -> float:
         """Return the part of the event loop's time that a client may use, and note that the client is active."""
@@ -85,6 +101,7 @@ class Client:
         self.exports = asyncio.Semaphore(limits.HTTP_CLIENT_EXPORTS)
         self._cpu = Meter(_CPU_BURST_SECONDS)
         self._rate = Meter(max(0.0, _RATE_BURST_SECONDS - budget.seconds_per_request))
+        self._rejections = Meter(_REJECTION_BURST_SECONDS)
         self._paused, self._thread = asyncio.Lock(), asyncio.Lock()
         self._slice_began = math.inf
 
@@ -95,15 +112,20 @@ class Client:
             self._rate.spend(now, self.budget.seconds_per_request)
         return wait
 
-    def charge(self, cpu_seconds: float) -> None:
-        """Count CPU time that the gateway has just used for this client."""
-        now = monotonic()
-        self._cpu.spend(now - cpu_seconds, cpu_seconds / self.budget.cpu_share(self, now))
+    def count_rejection(self) -> float:
+        """Count a rejection, and return the seconds by which to delay it.
 
-    @property
-    def debt_seconds(self) -> float:
-        """The time until the client is within its share of the CPU again."""
-        return self._cpu.wait_seconds(monotonic())
+        Rejections take time too, and the delay slows down a client that sends its next request at once.
+        """
+        now = monotonic()
+        if (wait := self._rejections.wait_seconds(now)) < _MAX_REJECTION_DELAY_SECONDS:
+            self._rejections.spend(now, _SECONDS_PER_REJECTION)
+        return wait
+
+    def charge(self, seconds: float) -> None:
+        """Count time that the gateway has just used for this client."""
+        now = monotonic()
+        self._cpu.spend(now - seconds, seconds / self.budget.cpu_share(self, now))
 
     def metered(self, work: Coroutine[Any, Any, ResultT]) -> Coroutine[Any, Any, ResultT]:
         """Return a coroutine that runs `work`, and charges its time on the event loop to this client."""
@@ -117,9 +139,9 @@ class Client:
         """
         if thread_time() - self._slice_began > _SLICE_SECONDS:
             await asyncio.sleep(0)
-        if self.debt_seconds or self._paused.locked():
+        if self._cpu.wait_seconds(monotonic()) or self._paused.locked():
             async with _deadline_for_turn(), self._paused:
-                while seconds := self.debt_seconds:
+                while seconds := self._cpu.wait_seconds(monotonic()):
                     self.budget.paused_clients += 1
                     try:
                         await asyncio.sleep(seconds)
@@ -188,12 +210,13 @@ class _MeteredCoroutine(Coroutine[Any, Any, ResultT]):
 
     def _run_slice(self, resume: Callable[..., Any], *arguments: Any) -> Any:
         client = self._client
+        began_at = monotonic()
         client._slice_began = began = thread_time()
         try:
             return resume(*arguments)
         finally:
             client._slice_began = math.inf
-            client.charge(thread_time() - began)
+            client.charge(client.budget.loop_seconds(thread_time() - began, monotonic() - began_at))
 
 
 class Ticket:

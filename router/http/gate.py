@@ -25,7 +25,6 @@ from raylite.router.http.ports import Authorizer, identify
 _OVERLOADED_PREFIX: Final = "D1 DB is overloaded. Too many requests queued"
 """Cloudflare D1's documentation tells programs to retry on this text."""
 _RESPONSE_CHUNK_BYTES: Final = 64 << 10
-_MAX_REJECTION_DELAY_SECONDS: Final = 1.0
 _GATEWAY_STOPPED_MESSAGE: Final = (
     "the gateway stopped while the request was in flight. A write may or may not have taken effect. "
     "Check whether it did before you retry the request."
@@ -111,8 +110,7 @@ class AdmissionMiddleware:
                     await self._serve(ticket, scope, receive, send)
                     return
                 rejection = _rejection_response(429, _RATE_LIMITED_MESSAGE, wait)
-        # Rejections take time too. The delay slows down a client that sends its next request at once.
-        await asyncio.sleep(min(client.debt_seconds, _MAX_REJECTION_DELAY_SECONDS))
+        await asyncio.sleep(client.count_rejection())
         await rejection(scope, receive, send)
 
     async def _serve(self, ticket: Ticket, scope: Scope, receive: Receive, send: Send) -> None:

@@ -12,7 +12,6 @@ from starlette.types import Message, Receive, Scope, Send
 
 from raylite.policies import limits
 from raylite.router.http import budget
-from raylite.router.http import gate as gate_module
 from raylite.router.http.gate import AdmissionMiddleware
 
 Reply = tuple[int, dict[str, str], Any]
@@ -271,8 +270,21 @@ def test_the_wait_for_time_has_a_deadline(monkeypatch):
     async def case():
         gate = make_gate(slow := Slow())
         gate.budget.client("client a").charge(100.0)
-        monkeypatch.setattr(gate_module, "_MAX_REJECTION_DELAY_SECONDS", 0.0)
         status, _, content = await ask(gate, authorization="Bearer a")
         assert (status, "share of the gateway's time" in content["error"], slow.served) == (503, True, 0)
 
     asyncio.run(case())
+
+
+def test_a_flood_of_rejections_is_spread_out(monkeypatch):
+    monkeypatch.setattr(budget, "monotonic", lambda: 5.0)
+    client = budget.Budget().client("a")
+    delays = [client.count_rejection() for _ in range(1000)]
+    assert (delays[40], delays[250], delays[-1]) == pytest.approx((0.0, 1.0, 2.0), abs=0.01)
+
+
+def test_time_counts_for_more_while_the_machine_is_busy():
+    shared = budget.Budget()
+    for _ in range(1000):
+        shared.loop_seconds(0.01, 0.03)
+    assert shared.loop_seconds(0.001, 0.001) == pytest.approx(0.003, rel=0.02)
