@@ -25,7 +25,6 @@ TICKET_KEY: Final = "raylite.ticket"
 _RATE_BURST_SECONDS: Final = 1.0
 """An idle client may send as many requests at once as its rate allows in this time."""
 _CPU_BURST_SECONDS: Final = 0.05
-_MAX_SLOWDOWN: Final = 8.0
 _SECONDS_PER_REJECTION: Final = 0.005
 _REJECTION_BURST_SECONDS: Final = 0.25
 _MAX_REJECTION_DELAY_SECONDS: Final = 2.0
@@ -57,7 +56,6 @@ class Budget:
         self._clients: OrderedDict[str, Client] = OrderedDict()
         self._last_client: Client | None = None
         self._last_switch_at = -math.inf
-        self._recent_seconds = self._recent_cpu_seconds = _SLICE_SECONDS
 
     def client(self, name: str) -> Client:
         """Return the client with this name. Forgetting an old client forgives its debts, but not what it holds."""
@@ -67,17 +65,6 @@ class Budget:
                 self._clients.popitem(last=False)
         self._clients.move_to_end(name)
         return client
-
-    def loop_seconds(self, cpu_seconds: float, seconds: float) -> float:
-        """Return the event loop's time that a slice counts as, given its CPU time and its duration.
-
-        On a busy machine the loop gets only part of a core, and a share of CPU time would never be reached. The
-        slowdown is an average, because a slice that was preempted is not to blame for that.
-        """
-        kept = 0.5 if self._recent_seconds > 1.0 else 1.0
-        self._recent_seconds = kept * self._recent_seconds + seconds
-        self._recent_cpu_seconds = kept * self._recent_cpu_seconds + cpu_seconds
-        return cpu_seconds * min(_MAX_SLOWDOWN, max(1.0, self._recent_seconds / self._recent_cpu_seconds))
 
     def cpu_share(self, client: Client, now: float) -> float:
         """Return the part of the event loop's time that a client may use, and note that the client is active."""
@@ -123,7 +110,7 @@ class Client:
         return wait
 
     def charge(self, seconds: float) -> None:
-        """Count time that the gateway has just used for this client."""
+        """Count CPU time that the gateway has just used for this client."""
         now = monotonic()
         self._cpu.spend(now - seconds, seconds / self.budget.cpu_share(self, now))
 
@@ -185,7 +172,10 @@ async def _deadline_for_turn() -> AsyncGenerator[None]:
 
 
 class _MeteredCoroutine(Coroutine[Any, Any, ResultT]):
-    """Times each slice of a coroutine, so that no code on a request's path runs for free."""
+    """Times each slice of a coroutine, so that no code on a request's path runs for free.
+
+    It counts CPU time. Wall time would charge a modest client for the time that others held the GIL or the core.
+    """
 
     def __init__(self, work: Coroutine[Any, Any, ResultT], client: Client) -> None:
         self._work, self._client = work, client
@@ -210,13 +200,12 @@ class _MeteredCoroutine(Coroutine[Any, Any, ResultT]):
 
     def _run_slice(self, resume: Callable[..., Any], *arguments: Any) -> Any:
         client = self._client
-        began_at = monotonic()
         client._slice_began = began = thread_time()
         try:
             return resume(*arguments)
         finally:
             client._slice_began = math.inf
-            client.charge(client.budget.loop_seconds(thread_time() - began, monotonic() - began_at))
+            client.charge(thread_time() - began)
 
 
 class Ticket:

@@ -281,10 +281,3 @@ def test_a_flood_of_rejections_is_spread_out(monkeypatch):
     client = budget.Budget().client("a")
     delays = [client.count_rejection() for _ in range(1000)]
     assert (delays[40], delays[250], delays[-1]) == pytest.approx((0.0, 1.0, 2.0), abs=0.01)
-
-
-def test_time_counts_for_more_while_the_machine_is_busy():
-    shared = budget.Budget()
-    for _ in range(1000):
-        shared.loop_seconds(0.01, 0.03)
-    assert shared.loop_seconds(0.001, 0.001) == pytest.approx(0.003, rel=0.02)
