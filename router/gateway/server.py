@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+import sys
 from collections.abc import Callable
 from typing import Final
 
@@ -19,6 +20,8 @@ from raylite.router.http.origins import checked_origins
 from raylite.router.http.ports import AllowAllAuthorizer, Authorizer
 
 _LISTEN_BACKLOG: Final = 2048
+_GIL_SWITCH_SECONDS: Final = 0.0005
+"""While a thread works for one client, the event loop waits this long after each system call. The default is 5 ms."""
 LISTEN_FAILURE_ADVICE: Final = (
     "Check that the address belongs to the gateway's node, that the port is free, "
     "and that any TLS certificate and key are valid."
@@ -51,6 +54,7 @@ class HttpServer:
     async def serve(self, bound: socket.socket, on_ready: Callable[[], None]) -> None:
         """Serve requests until the server is drained. Raise `OSError` if the TLS files are not valid."""
         options, settings = self._options, self._settings
+        sys.setswitchinterval(_GIL_SWITCH_SECONDS)
         data = node_data_directory(settings.data_dir, settings.simulated_region_names)
         async with hosted(
             settings,

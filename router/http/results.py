@@ -29,11 +29,13 @@ _COPIES_OF_CONTENT: Final = 2
 _PLACEHOLDER: Final = b"\0"
 """Marks the place of `JsonParts` in encoded JSON, which otherwise escapes this byte."""
 
+Part = bytes | memoryview
+
 
 class JsonParts:
     """Encoded JSON that stays in parts, because joining them would need their memory twice."""
 
-    def __init__(self, parts: list[bytes]) -> None:
+    def __init__(self, parts: list[Part]) -> None:
         self.parts = parts
 
 
@@ -48,7 +50,7 @@ class RowRange(NamedTuple):
     content_bytes: int
 
 
-def encode_json(content: object) -> list[bytes]:
+def encode_json(content: object) -> list[Part]:
     """Encode content that may contain `JsonParts`, and return the parts of the whole."""
     nested: list[JsonParts] = []
 
@@ -82,12 +84,30 @@ class JsonResponse(Response):
             await send(
                 {"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers}
             )
-            while len(self._parts) > 1:
-                await send({"type": "http.response.body", "body": self._parts[0], "more_body": True})
-                ticket_of(scope).memory.add(-len(self._parts.popleft()))
-            await send({"type": "http.response.body", "body": self._parts[0]})
+            while True:
+                body, freed_bytes = self._take_block()
+                await send({"type": "http.response.body", "body": body, "more_body": bool(self._parts)})
+                if not self._parts:
+                    return
+                ticket_of(scope).memory.add(-freed_bytes)
         finally:
             self._parts.clear()
+
+    def _take_block(self) -> tuple[bytes, int]:
+        """Remove the next bytes to send. Also return the size of the parts that end in them, and so are freed."""
+        block: list[Part] = []
+        room, freed_bytes = _PART_BYTES, 0
+        while self._parts and room:
+            part = self._parts.popleft()
+            if len(part) > room:
+                view = memoryview(part)
+                self._parts.appendleft(view[room:])
+                part = view[:room]
+            else:
+                freed_bytes += memoryview(memoryview(part).obj).nbytes
+            block.append(part)
+            room -= len(part)
+        return b"".join(block), freed_bytes
 
 
 async def encode_results(
@@ -119,7 +139,7 @@ async def encode_results(
         return [*map(msgspec.Raw, small)]
 
     encoded: list[EncodedJson] = []
-    parts: list[bytes] = []
+    parts: list[Part] = []
     before = ticket.memory.amount
 
     def encode(index: int, rows: RowBatch) -> bytes:
@@ -130,12 +150,11 @@ async def encode_results(
             async for array in arrays:
                 if array is not None:
                     ticket.memory.grow(len(array))
-                    parts.append((b"," if parts else b"[") + memoryview(array)[1:-1])
+                    parts += (b"," if parts else b"[", memoryview(array)[1:-1])
                     continue
+                is_short = sum(map(len, parts)) <= _PART_BYTES
                 rows = (
-                    JsonParts([*parts, b"]"])
-                    if len(parts) > 1
-                    else msgspec.Raw(b"".join(parts or [b"["]) + b"]")
+                    msgspec.Raw(b"".join(parts or [b"["]) + b"]") if is_short else JsonParts([*parts, b"]"])
                 )
                 whole = encode_json(build(len(encoded), rows))
                 ticket.memory.grow(sum(map(len, whole)) - sum(map(len, parts)))
