@@ -358,7 +358,7 @@ HRANA_BODY_BYTES = 128 << 20
 """Maximum size of a request to a database's URL, as JSON. A `read` token has the limit of other request bodies."""
 HRANA_RESPONSE_BYTES = 64 << 20
 """Size of a pipeline's results above which its remaining statements do not run."""
-HRANA_RESULT_VALUES = 8_000_000
+HRANA_RESULT_VALUES = 4_000_000
 """Maximum number of values in the results of one query by URL. A cursor or `stream()` has no such limit."""
 HRANA_STEPS = 20_000
 """Maximum number of requests in a pipeline, and of statements in a libSQL driver's batch or script."""

@@ -5,8 +5,8 @@ They use no state of a stream, so any gateway can serve any of them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Annotated, Any, Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Annotated, Any, Final, cast
 
 import msgspec
 
@@ -14,7 +14,7 @@ from raylite.policies import cursor, limits
 from raylite.policies.errors import ParameterError
 from raylite.policies.features import transfer
 from raylite.policies.hrana.messages import Column, encode_columns
-from raylite.policies.hrana.values import TypedValue, decode_values, encode_values
+from raylite.policies.hrana.values import Argument, TypedValue, decode_values, encode_values
 from raylite.policies.query import (
     Answer,
     LongPollOptions,
@@ -24,6 +24,7 @@ from raylite.policies.query import (
     SpeculativeQuery,
     Statement,
     StatementMeta,
+    Value,
 )
 
 _Seconds = Annotated[float, msgspec.Meta(ge=0)]
@@ -31,6 +32,8 @@ _Integer = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _ShortText = Annotated[str, msgspec.Meta(max_length=256)]
 _ShortBytes = Annotated[bytes, msgspec.Meta(max_length=64)]
+_encode_arguments: Final = cast("Callable[[Iterable[Value]], list[Argument]]", encode_values)
+"""An `Argument` has the JSON of a `TypedValue`, and differs only in how it is decoded."""
 
 
 class Open(msgspec.Struct, tag="raylite_open"):
@@ -64,8 +67,8 @@ class QueryStmt(msgspec.Struct, omit_defaults=True):
     """Hrana's statement with the options of a `Statement`."""
 
     sql: str
-    args: list[TypedValue] = []
-    arg_rows: list[list[TypedValue]] = []
+    args: list[Argument] = []
+    arg_rows: list[list[Argument]] = []
     batch_bytes: _Count = 0
     raw_text: bool = False
     internal: bool = False
@@ -109,7 +112,7 @@ class RunQuery(msgspec.Struct, tag="raylite_query", omit_defaults=True):
         """Encode a query."""
         stmts = [
             QueryStmt(
-                one.sql, encode_values(one.params), [*map(encode_values, one.rows)], one.batch_bytes,
+                one.sql, _encode_arguments(one.params), [*map(_encode_arguments, one.rows)], one.batch_bytes,
                 one.raw_text, one.is_own, one.tables,
             )
             for one in query.statements
@@ -244,7 +247,7 @@ class Transfer(msgspec.Struct, tag="raylite_transfer", omit_defaults=True):
     """
 
     kind: str = ""
-    fields: dict[str, Any] = {}
+    fields: dict[str, str | int | float | bool | None] = {}
     results: list[QueryResult] = []
     actor: _ShortText = ""
     seconds: _Seconds = 0.0

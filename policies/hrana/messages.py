@@ -7,14 +7,14 @@ from typing import Literal
 
 import msgspec
 
-from raylite.policies.hrana.values import TypedValue
+from raylite.policies.hrana.values import Argument
 
 
 class NamedArgument(msgspec.Struct):
     """The value of a named parameter. The name may lack its prefix."""
 
     name: str
-    value: TypedValue
+    value: Argument
 
 
 class SqlText(msgspec.Struct, omit_defaults=True):
@@ -27,18 +27,18 @@ class SqlText(msgspec.Struct, omit_defaults=True):
 class Stmt(SqlText):
     """One statement with its arguments. Rows are returned unless `want_rows` is false."""
 
-    args: list[TypedValue] | None = None
+    args: list[Argument] | None = None
     named_args: list[NamedArgument] | None = None
     want_rows: bool | None = None
 
 
-class Condition(msgspec.Struct):
+class Condition(msgspec.Struct, gc=False):
     """Decides whether a step runs. `ok` and `error` have a `step`, `not` has a `cond`, `and` and `or` have `conds`."""
 
     type: Literal["ok", "error", "not", "and", "or", "is_autocommit"]
     step: int = -1
     cond: Condition | None = None
-    conds: list[Condition] = []
+    conds: tuple[Condition, ...] = ()
 
 
 class Step(msgspec.Struct):

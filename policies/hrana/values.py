@@ -5,7 +5,7 @@ from __future__ import annotations
 import binascii
 import math
 from collections.abc import Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -23,6 +23,22 @@ class TypedValue(msgspec.Struct, omit_defaults=True, gc=False):
     base64: str | None = None
 
 
+class Argument(TypedValue):
+    """A value as a gateway decodes it from a request, which may have millions of them.
+
+    An array or object in place of the value is refused before it is built. The call for each value also lets other
+    threads run, because the decoder itself never releases the GIL.
+    """
+
+    value: msgspec.Raw = msgspec.Raw(b"null")
+
+    def __post_init__(self) -> None:
+        if memoryview(self.value)[0] in b"[{":
+            raise ValueError("a value must be a string, a number or null")
+        self.value = _SCALAR_DECODER.decode(self.value)
+
+
+_SCALAR_DECODER: Final = msgspec.json.Decoder(float_hook=float)
 _NULL: Final = TypedValue("null")
 # JSON has no word for infinity, but parsers round these numbers to it.
 _INFINITIES: Final = {math.inf: msgspec.Raw(b"1e999"), -math.inf: msgspec.Raw(b"-1e999")}
@@ -34,7 +50,7 @@ def json_decoder(kind: type[MessageT]) -> msgspec.json.Decoder[MessageT]:
 
 
 def encode_values(values: Iterable[Value]) -> list[TypedValue]:
-    """Convert a row or a statement's parameters."""
+    """Convert a row or a statement's parameters, to be encoded as JSON."""
     return [*map(_encode_value, values)]
 
 
@@ -44,7 +60,7 @@ def _encode_value(value: Value) -> TypedValue:
     if isinstance(value, int):
         return TypedValue("integer", f"{value:d}")
     if isinstance(value, bytes):
-        return TypedValue("blob", None, binascii.b2a_base64(value, newline=False).decode())
+        return TypedValue("blob", None, cast("str", value))  # msgspec writes bytes as base64, without a copy
     if value is None or math.isnan(value):  # SQLite stores NaN as NULL
         return _NULL
     return TypedValue("float", _INFINITIES.get(value, value))

@@ -14,7 +14,7 @@ from starlette.types import Receive, Scope, Send
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unauthorized
 from raylite.policies.hrana.errors import REJECTED_CODE
-from raylite.policies.hrana.extension import ExtensionRequest, RunQuery
+from raylite.policies.hrana.extension import Cancel, ExtensionRequest, Open, RunQuery, Transfer
 from raylite.policies.hrana.messages import Batch, Close, StreamRequest
 from raylite.policies.hrana.values import json_decoder
 from raylite.policies.query import Failure, error_from_failure
@@ -47,8 +47,17 @@ from raylite.router.http.results import JsonResponse
 BodyT = TypeVar("BodyT")
 
 
+class _TransferRequest(Transfer, tag=Transfer.__struct_config__.tag):
+    """Only a response has results, whose values could be any JSON."""
+
+    results: tuple[()] = ()  # type: ignore[assignment]
+
+
 class _PipelineBody(msgspec.Struct):
-    requests: Annotated[list[StreamRequest | ExtensionRequest], msgspec.Meta(max_length=limits.HRANA_STEPS)]
+    requests: Annotated[
+        list[StreamRequest | Open | RunQuery | Cancel | _TransferRequest],
+        msgspec.Meta(max_length=limits.HRANA_STEPS),
+    ]
     baton: str | None = None
 
 
@@ -178,7 +187,9 @@ async def _forward(access: Access, target: TargetDatabase, message: ExtensionReq
 
 async def _read(access: Access, decoder: msgspec.json.Decoder[BodyT]) -> BodyT:
     body = await read_body(
-        access.request, limits.HRANA_BODY_BYTES if access.may_write else limits.HTTP_BODY_BYTES
+        access.request,
+        limits.HRANA_BODY_BYTES if access.may_write else limits.HTTP_BODY_BYTES,
+        has_typed_values=True,
     )
 
     def decode() -> BodyT:

@@ -1,31 +1,34 @@
-"""Estimates what a JSON body costs before it is decoded. A few bytes of JSON can become a large Python object."""
+"""Measures a JSON body before it is decoded. A few bytes of JSON can become a large Python object."""
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
-_BLOCK_BYTES: Final = 256 << 10
 _NOT_STRUCTURE: Final = bytes(one for one in range(256) if one not in b'",[{')
 
 
-class JsonShape(NamedTuple):
-    """The number of arrays and objects in a JSON text, and an upper bound for the number of their items."""
+class JsonShape:
+    """Counts the brackets and commas outside the strings of a JSON text, which it gets in blocks.
 
-    containers: int
-    items: int
+    Attributes:
+        containers: The number of arrays and objects.
+        items: An upper bound for the number of their items.
+        typed_values: About the number of objects with the key `type`, as Hrana's values have.
+    """
 
+    def __init__(self) -> None:
+        self.containers = self.items = self.typed_values = 0
+        self._is_in_string = self._ends_in_escape = False
 
-def measure_json(body: bytes) -> JsonShape:
-    """Count the brackets and commas outside strings. This works in blocks, so that other threads can run."""
-    containers = items = in_string = 0
-    escape = b""
-    for at in range(0, len(body), _BLOCK_BYTES):
-        block = (escape + body[at : at + _BLOCK_BYTES]).replace(b"\\\\", b"")
-        escape = b"\\" if block.endswith(b"\\") else b""
+    def feed(self, block: bytes) -> None:
+        """Count the next block."""
+        if self._ends_in_escape or b"\\" in block:
+            block = (b"\\" * self._ends_in_escape + block).replace(b"\\\\", b"").replace(b'\\"', b"")
+        self._ends_in_escape = block.endswith(b"\\")
         # Removing two adjacent quotes does not change what is inside a string, and it saves most pieces.
-        pieces = block.replace(b'\\"', b"").translate(None, _NOT_STRUCTURE).replace(b'""', b"").split(b'"')
-        outside = b"".join(pieces[in_string::2])
-        in_string ^= (len(pieces) - 1) % 2
-        containers += len(outside) - outside.count(b",")
-        items += len(outside)
-    return JsonShape(containers, items)
+        pieces = block.translate(None, _NOT_STRUCTURE).replace(b'""', b"").split(b'"')
+        outside = b"".join(pieces[self._is_in_string :: 2])
+        self._is_in_string ^= len(pieces) % 2 == 0
+        self.containers += len(outside) - outside.count(b",")
+        self.items += len(outside)
+        self.typed_values = min(self.containers, self.typed_values + block.count(b'"type"'))

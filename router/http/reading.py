@@ -19,14 +19,20 @@ from raylite.policies import limits
 from raylite.policies.errors import InvalidName, LimitExceeded, Overloaded, ParameterError
 from raylite.policies.names import checked_database_name
 from raylite.router.http.budget import ticket_of
-from raylite.router.http.json_bodies import measure_json
+from raylite.router.http.json_bodies import JsonShape
 
 ResultT = TypeVar("ResultT")
 _COPIES_OF_BODY: Final = 3
 """A body's text is in memory as it arrived, as decoded strings, and in the query that the gateway sends."""
+_LIKELY_BYTES_PER_BODY_BYTE: Final = 8
 _BYTES_PER_JSON_ITEM: Final = 48
+_BYTES_PER_CONTAINER: Final = 512
+"""More than a list or dict needs, because each garbage collection blocks the event loop to visit all of them."""
+_RECEIVING_SECONDS_PER_BYTE: Final = 2e-9
+"""An estimate of the server's time outside the application. The server also receives a body that is refused."""
 _UNMEASURED_BODY_BYTES: Final = 4 << 10
 """The size up to which a body is assumed to have as many items as it could."""
+_MEASURED_BLOCK_BYTES: Final = 64 << 10
 _SMALL_PART_BYTES: Final = 4 << 10
 
 
@@ -70,47 +76,62 @@ def external_base_url(request: Request) -> str:
     return str(base.replace(scheme=scheme) if scheme in ("http", "https") else base)
 
 
-async def read_body(request: Request, max_body_bytes: int) -> bytes:
+async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: bool = False) -> bytes:
     """Return the whole JSON body, once the client has the memory and the time to decode it.
+
+    `has_typed_values` means that the body is decoded into Hrana's messages, whose values need little memory.
 
     Raises `RejectedRequest` if it exceeds `max_body_bytes` or the client's share, is too slow or is incomplete.
     """
     ticket, declared = ticket_of(request.scope), request.headers.get("content-length", "")
-    reserved = int(declared) if declared.isdecimal() and len(declared) < 20 else 0
-    if reserved > max_body_bytes:
+    announced = int(declared) if declared.isdecimal() and len(declared) < 20 else 0
+    if announced > max_body_bytes:
         raise _body_too_large_error(max_body_bytes)
-    parts: list[bytes] = []
-    size = 0
+    client, memory = ticket.client, ticket.memory
+    client.charge(_RECEIVING_SECONDS_PER_BYTE * announced)
     with rejecting(503):
-        try:
-            ticket.memory.grow(_COPIES_OF_BODY * reserved)
-            async with ticket.waiting_for_client(limits.HTTP_BODY_SECONDS):
-                async for part in request.stream():
-                    size += len(part)
-                    if size > max_body_bytes:
-                        raise _body_too_large_error(max_body_bytes)
-                    if size > reserved:
-                        ticket.memory.grow(_COPIES_OF_BODY * (size - reserved))
-                        reserved = size
-                    if parts and len(parts[-1]) < _SMALL_PART_BYTES:
-                        parts[-1] += part
-                    else:
-                        parts.append(part)
-            body = b"".join(parts)
-        except TimeoutError:
-            raise _body_timeout_error() from None
-        except ClientDisconnect:
-            raise _incomplete_body_error() from None
-        finally:
-            parts.clear()
-        items = size // 2
-        if size > _UNMEASURED_BODY_BYTES:
-            containers, items = await ticket.client.run(partial(measure_json, body), size)
-            if containers > (most := max_body_bytes // limits.HTTP_BODY_BYTES_PER_CONTAINER):
-                raise LimitExceeded("the request body", containers, most, "arrays and objects")
-        ticket.memory.grow(_BYTES_PER_JSON_ITEM * items)
-        await ticket.client.pause()
+        # Reserve the likely need at once, or several large bodies could each get half way and then be refused.
+        memory.grow(min(_LIKELY_BYTES_PER_BODY_BYTE * announced, client.budget.memory.capacity * 7 // 16))
+        body = await _receive_body(request, max_body_bytes)
+        containers, items = 0, len(body) // 2
+        if len(body) > _UNMEASURED_BODY_BYTES:
+            shape = JsonShape()
+            for at in range(0, len(body), _MEASURED_BLOCK_BYTES):
+                await client.pause()
+                shape.feed(body[at : at + _MEASURED_BLOCK_BYTES])
+            if shape.containers > (most := max_body_bytes // limits.HTTP_BODY_BYTES_PER_CONTAINER):
+                raise LimitExceeded("the request body", shape.containers, most, "arrays and objects")
+            containers, items = shape.containers - shape.typed_values * has_typed_values, shape.items
+        needed = (
+            _COPIES_OF_BODY * len(body) + _BYTES_PER_JSON_ITEM * items + _BYTES_PER_CONTAINER * containers
+        )
+        memory.release()
+        memory.grow(needed)
+        await client.pause()
     return body
+
+
+async def _receive_body(request: Request, max_body_bytes: int) -> bytes:
+    ticket, parts, size = ticket_of(request.scope), list[bytes](), 0
+    try:
+        async with ticket.waiting_for_client(limits.HTTP_BODY_SECONDS):
+            async for part in request.stream():
+                size += len(part)
+                if size > max_body_bytes:
+                    raise _body_too_large_error(max_body_bytes)
+                if (missing := _COPIES_OF_BODY * size - ticket.memory.amount) > 0:
+                    ticket.memory.grow(missing)
+                if parts and len(parts[-1]) < _SMALL_PART_BYTES:
+                    parts[-1] += part
+                else:
+                    parts.append(part)
+        return await ticket.client.run(partial(b"".join, parts), size)
+    except TimeoutError:
+        raise _body_timeout_error() from None
+    except ClientDisconnect:
+        raise _incomplete_body_error() from None
+    finally:
+        parts.clear()
 
 
 async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, ResultT]) -> ResultT:

@@ -2,6 +2,7 @@
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from http.client import IncompleteRead
 
@@ -286,3 +287,34 @@ def test_limits_follow_the_user_of_a_login(start, direct):
 
         assert [status("user=ada", token) for token in ("a", "b", "")] == [200, 429, 429]
         assert [status("user=grace", ""), status("", "c"), status("", "d")] == [200, 401, 429]
+
+
+@pytest.mark.parametrize(
+    "request_with",
+    [
+        lambda value: execute("SELECT ?", args=[{"type": "text", "value": value}]),
+        lambda value: {"type": "raylite_transfer", "fields": {"offset": value}},
+        lambda value: {
+            "type": "raylite_transfer",
+            "results": [{"rows": [[{"type": "text", "value": value}]]}],
+        },
+    ],
+)
+def test_no_field_of_a_request_takes_any_json(url, tokens, request_with):
+    status, content = call(f"{url}/v3/pipeline", tokens["read"], {"requests": [request_with([{}]), CLOSE]})
+    assert (status, "invalid request body" in content["message"], "missing" in content["message"]) == (
+        400,
+        True,
+        False,
+    )
+
+
+def test_concurrent_large_writes_of_one_client_all_succeed(start, direct, token):
+    rows = [(one,) for one in range(20_000)]
+    with (
+        start(HTTP_MEMORY_BYTES=50 * MB) as (base, _),
+        ThreadPoolExecutor(6) as pool,
+        raylite.connect(f"{base}/db/{direct.name}", token=token("loader")) as db,
+    ):
+        [*pool.map(db.prepare("INSERT INTO t (v) VALUES (?)").run_many, [rows] * 6)]
+    assert direct.execute("SELECT count(*) FROM t").rows == [(6 * len(rows),)]

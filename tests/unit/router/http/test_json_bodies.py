@@ -22,9 +22,10 @@ def shape(value):
 
 @given(JSON, st.integers(1, 9))
 def test_only_structure_outside_strings_counts(value, block_bytes):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(json_bodies, "_BLOCK_BYTES", block_bytes)
-        assert json_bodies.measure_json(json.dumps(value).encode()) == shape(value)
+    found, body = json_bodies.JsonShape(), json.dumps(value).encode()
+    for at in range(0, len(body), block_bytes):
+        found.feed(body[at : at + block_bytes])
+    assert (found.containers, found.items) == shape(value)
 
 
 @given(st.lists(st.sampled_from(["\ud83d", "\ude00", "\\", "\\ud83d", "a"])).map("".join), st.integers(1, 20))
