@@ -311,7 +311,7 @@ HTTP_REQUESTS = 512
 HTTP_MEMORY_BYTES = 2 << 30
 """Maximum memory for one gateway's request bodies, results and responses. One client may use half."""
 HTTP_TURN_SECONDS = 30.0
-"""Time that a step of a request waits for its client's share of the gateway's time."""
+"""Time that a step of a request waits for its client's share of the gateway's time or memory."""
 HTTP_STRANGERS = 32
 """Maximum number of distinct unknown tokens that wait for validation. Further requests get status 429."""
 HTTP_CLIENTS = 10_000

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import ipaddress
 import socket
 import sys
@@ -77,6 +78,7 @@ class HttpServer:
             )
             configuration.load()
             self._uvicorn = uvicorn.Server(configuration)
+            gc.freeze()  # a full collection would otherwise stall every client to visit all imported modules
             on_ready()
             await self._uvicorn.serve(sockets=[bound])
 

@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from time import monotonic, thread_time
 from typing import Any, Final, Self, TypeVar
 
@@ -34,6 +34,8 @@ _ACTIVE_SECONDS: Final = 2.0
 """The time for which a client counts as active after the event loop has worked for it."""
 _SLICE_SECONDS: Final = 0.001
 """The run time after which `Client.pause` lets other tasks run."""
+_WAITING_RESERVATION_BYTES: Final = 1 << 20
+_RESERVATION_RETRY_SECONDS: Final = 0.02
 _THREAD_THRESHOLD_BYTES: Final = 64 << 10
 
 
@@ -89,7 +91,7 @@ class Client:
         self._cpu = Meter(_CPU_BURST_SECONDS)
         self._rate = Meter(max(0.0, _RATE_BURST_SECONDS - budget.seconds_per_request))
         self._rejections = Meter(_REJECTION_BURST_SECONDS)
-        self._paused, self._thread = asyncio.Lock(), asyncio.Lock()
+        self._paused, self._thread, self._reserving = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
         self._slice_began = math.inf
 
     def count_request(self) -> float:
@@ -135,6 +137,21 @@ class Client:
                     finally:
                         self.budget.paused_clients -= 1
 
+    async def reserve(self, memory: Hold, size_bytes: int) -> None:
+        """Grow a hold for a body. A large one waits until it fits, because the server also receives a refused body.
+
+        Raise the errors of `Hold.grow` and of `pause`.
+        """
+        if size_bytes <= _WAITING_RESERVATION_BYTES:
+            memory.grow(size_bytes)
+            return
+        async with _deadline_for_turn("memory"), self._reserving:
+            while True:
+                with suppress(Overloaded):
+                    memory.grow(size_bytes)
+                    return
+                await asyncio.sleep(_RESERVATION_RETRY_SECONDS)
+
     async def run(self, job: Callable[[], ResultT], size_bytes: int) -> ResultT:
         """Call `job`, which handles this many bytes. A large job runs on a thread. Raise the error of `pause`."""
         return job() if size_bytes <= _THREAD_THRESHOLD_BYTES else await self.run_on_thread(job)
@@ -162,12 +179,12 @@ class Client:
 
 
 @asynccontextmanager
-async def _deadline_for_turn() -> AsyncGenerator[None]:
+async def _deadline_for_turn(resource: str = "time") -> AsyncGenerator[None]:
     try:
         async with asyncio.timeout(limits.HTTP_TURN_SECONDS):
             yield
     except TimeoutError:
-        what = f"this client waited {limits.HTTP_TURN_SECONDS:g} s for its share of the gateway's time"
+        what = f"this client waited {limits.HTTP_TURN_SECONDS:g} s for its share of the gateway's {resource}"
         raise Overloaded(what, 0, "Send fewer or smaller requests.") from None
 
 

@@ -119,6 +119,8 @@ class AdmissionMiddleware:
         async def send_in_parts(message: Message) -> None:
             """Send a message. Before each part of a body, the server waits until the client has read earlier ones."""
             nonlocal has_begun
+            if message.get("status") == 429:
+                await asyncio.sleep(ticket.client.count_rejection())
             body: bytes = message.get("body", b"")
             uncounted = max(0, len(body) - ticket.memory.amount)
             ticket.memory.add(uncounted)

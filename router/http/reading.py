@@ -88,10 +88,13 @@ async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: 
     if announced > max_body_bytes:
         raise _body_too_large_error(max_body_bytes)
     client, memory = ticket.client, ticket.memory
-    client.charge(_RECEIVING_SECONDS_PER_BYTE * announced)
     with rejecting(503):
         # Reserve the likely need at once, or several large bodies could each get half way and then be refused.
-        memory.grow(min(_LIKELY_BYTES_PER_BODY_BYTE * announced, client.budget.memory.capacity * 7 // 16))
+        likely = min(_LIKELY_BYTES_PER_BODY_BYTE * announced, client.budget.memory.capacity * 7 // 16)
+        try:
+            await client.reserve(memory, likely)
+        finally:
+            client.charge(_RECEIVING_SECONDS_PER_BYTE * announced)
         body = await _receive_body(request, max_body_bytes)
         containers, items = 0, len(body) // 2
         if len(body) > _UNMEASURED_BODY_BYTES:

@@ -4,6 +4,7 @@ import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from http.client import IncompleteRead
 
 import pytest
@@ -174,7 +175,7 @@ def test_a_result_has_a_limit_on_its_values_except_in_a_cursor(url, tokens, monk
 
 
 @pytest.mark.parametrize("path", ["/db/{}/v3/pipeline", "/d1/{}/query", REST + "/{}/query"])
-def test_bodies_count_before_they_are_decoded(start, direct, token, path):
+def test_bodies_count_before_they_are_decoded(start, direct, token, path, monkeypatch):
     sender = token("sender")
 
     def body(value):
@@ -195,6 +196,7 @@ def test_bodies_count_before_they_are_decoded(start, direct, token, path):
         announced = {"content-length": str(2 * MB)}
         with closing(send(url, sender, b"{", headers=announced)):
             wait_until(lambda: budget.memory.used >= 6 * MB)
+            monkeypatch.setattr(limits, "HTTP_TURN_SECONDS", 0.2)
             assert call(url, sender, b"{", headers=announced)[0] == 503
             assert call(url, token("other"), body(b"0"))[0] == 200
 
@@ -309,12 +311,9 @@ def test_no_field_of_a_request_takes_any_json(url, tokens, request_with):
     )
 
 
-def test_concurrent_large_writes_of_one_client_all_succeed(start, direct, token):
-    rows = [(one,) for one in range(20_000)]
-    with (
-        start(HTTP_MEMORY_BYTES=50 * MB) as (base, _),
-        ThreadPoolExecutor(6) as pool,
-        raylite.connect(f"{base}/db/{direct.name}", token=token("loader")) as db,
-    ):
-        [*pool.map(db.prepare("INSERT INTO t (v) VALUES (?)").run_many, [rows] * 6)]
-    assert direct.execute("SELECT count(*) FROM t").rows == [(6 * len(rows),)]
+def test_large_bodies_of_one_client_wait_for_each_other(start, direct, token):
+    insert = execute("INSERT INTO t (v) VALUES (length(?))", args=[{"type": "text", "value": "x" * 3 * MB}])
+    with start(HTTP_MEMORY_BYTES=50 * MB) as (base, _), ThreadPoolExecutor(6) as pool:
+        post = partial(call, f"{base}/db/{direct.name}/v3/pipeline", token("loader"))
+        assert [status for status, _ in pool.map(post, [{"requests": [insert, CLOSE]}] * 6)] == [200] * 6
+    assert direct.execute("SELECT v FROM t").rows == [(3 * MB,)] * 6
