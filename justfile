@@ -88,6 +88,10 @@ compare *args:
 bench-http *args:
     PYTHONPATH=. uv run --locked --all-extras python -m benchmarks.http {{args}}
 
+# measure one tenant's latency while another abuses the gateway, e.g. `just abuse --only flood --seconds 10`
+abuse *args:
+    uv run --locked --all-extras python -m benchmarks.abuse {{args}}
+
 # measure the delay from a write to a live query and to a change feed, beside PostgreSQL's NOTIFY
 bench-watch *args:
     uv run --locked --all-extras python -m benchmarks.watch {{args}}

@@ -279,6 +279,21 @@ def _fork(results: Results) -> str:
     )
 
 
+def _abuse(results: Results) -> str:
+    return table(
+        ("The abuser sends", "Other tenant's errors", "Median", "99th percentile", "Gateway's peak memory"),
+        [
+            (
+                one["what"],
+                str(one["errors"]),
+                *(_cell(key, one[key]) for key in ("median_ms", "p99_ms")),
+                f"{one['peak_mb']:,} MB",
+            )
+            for one in results["abuse"]["kinds"]
+        ],
+    )
+
+
 def _size(results: Results) -> str:
     run = results["size"]
     labels = {
@@ -389,6 +404,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
         {"write_ms": "Write", "read_ms": "Read", "transaction_ms": "Transfer", **_RATES},
         "D1 in workerd",
     ),
+    "abuse": _abuse,
     "bulk": _bulk,
     "loading": _loading,
     "failover": _failover,
