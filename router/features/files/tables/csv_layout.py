@@ -83,9 +83,9 @@ class CsvLayout(NamedTuple):
 
         Unlike the CSV reader, this needs no memory for the remaining fields.
         """
-        delimiter, in_quotes = re.escape(self.delimiter), r'(?:[^"]++|"")*+"?+'
+        delimiter, in_quotes = re.escape(self.delimiter), r'(?>(?:[^"]++|"")*)"?+'
         spaces, unquoted = " *+" * self.has_space_after_delimiter, f"[^{delimiter}]*+{delimiter}"
-        field = re.compile(spaces + f'(?:"{in_quotes})?+' * (self.uses_quotes is not False) + unquoted)
+        field = re.compile(spaces + f'(?>(?:"{in_quotes})?)' * (self.uses_quotes is not False) + unquoted)
         found = (re.compile(in_quotes + unquoted) if starts_in_quotes else field).match(line)
         offsets: list[int] = []
         while found and len(offsets) < limit:

@@ -75,9 +75,9 @@ _BINARY_SIGNATURES: Final = {
     rb"%PDF-\d": Signature("a PDF document", _DOWNLOAD_ADVICE),
     rb"\x89PNG|\xff\xd8\xff|GIF8[79]a.{0,9}\0": Signature("an image", _DOWNLOAD_ADVICE),
 }
-_SQL_COMMENTS: Final = r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+"
+_SQL_COMMENTS: Final = r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)"
 _TEXT_SIGNATURES: Final = {
-    r"(?i)(?:<!--.*?-->\s*)*+<(?:\?xml|!doctype|(?:html|head|body)(?:\s+\w|>(?![,;\t|])))": Signature(
+    r"(?i)(?>(?:<!--.*?-->\s*)*)<(?:\?xml|!doctype|(?:html|head|body)(?:\s+\w|>(?![,;\t|])))": Signature(
         "XML or HTML", _DOWNLOAD_ADVICE
     ),
     r"(?=<[A-Za-z][^\r\n]*>[ ]*(?:[\r\n]|\Z)).*?(?:</|/>)": Signature(
