@@ -6,7 +6,7 @@ A wrong guess costs time, but cannot change a result.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -36,22 +36,23 @@ def looks_like_read(query: Query) -> bool:
     return True
 
 
-def statement_keywords(statements: Iterable[Statement]) -> Iterator[str | None]:
-    """Yield the keyword of each statement, or None if finding it would block the event loop for long.
+def statement_keywords(statements: Iterable[Statement]) -> list[str | None]:
+    """Return the keyword of each statement, or None if finding it would block the event loop for long.
 
     A WITH clause takes a Python step for each parenthesis, so only the start of a query's SQL is scanned.
     """
-    left = _MAX_SCANNED_CHARACTERS
+    left, keywords = _MAX_SCANNED_CHARACTERS, list[str | None]()
     for statement in statements:
         sql = statement.sql
         if len(sql) > left:
             word = first_word(sql[:left])
-            yield word if word in _DML_KEYWORDS else None
+            keywords.append(word if word in _DML_KEYWORDS else None)
         elif len(sql) > limits.MAX_SQL_CHARACTERS_IN_STATS:
-            yield statement_type_keyword(sql)
+            keywords.append(statement_type_keyword(sql))
         else:
-            yield _cached_statement_keyword(sql)
+            keywords.append(_cached_statement_keyword(sql))
         left = max(0, left - len(sql))
+    return keywords
 
 
 class FastStatementCache:
