@@ -191,6 +191,9 @@ def test_nodes_drain_down_to_the_last_which_is_refused_and_undo_brings_one_back(
                 await start_drain(driver, node)
             with pytest.raises(NotAllowed, match="no other node"):
                 await start_drain(driver, last)
+            await until(
+                lambda: REGISTRY_ACTOR_NAME in on_node(system, last)
+            )  # its move would cut the next call
             await created(driver, "new", placement="shared")
             for node in leaving:
                 await drained(driver, node)
