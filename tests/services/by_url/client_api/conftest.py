@@ -13,6 +13,7 @@ from raylite import http
 from raylite.router.client import api
 from raylite.router.client.process import process
 from raylite.router.hrana.routes import HranaRoutes
+from raylite.router.http.gate import AdmissionMiddleware
 from raylite.router.http.ports import AllowAllAuthorizer, TargetDatabase
 
 
@@ -31,7 +32,8 @@ def served():
 
         def database(region="weur"):
             if region not in urls:
-                application = Application(HranaRoutes(Finder(region), AllowAllAuthorizer()).routes())
+                routes = HranaRoutes(Finder(region), AllowAllAuthorizer()).routes()
+                application = AdmissionMiddleware(Application(routes), AllowAllAuthorizer())
                 urls[region] = gateways.enter_context(serving(application, on_background_loop=True))
             return raylite.connect(f"{urls[region]}/db/shop")
 

@@ -2,13 +2,14 @@
 
 import asyncio
 import threading
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from starlette.requests import Request
 
 from raylite.router.features.files.transfer.common import run_on_thread
 from raylite.router.http import imports
+from raylite.router.http.budget import TICKET_KEY
 from raylite.router.http.transfers import ImportExportDirectory
 
 
@@ -43,7 +44,7 @@ def test_transfer_waits_for_its_thread_when_cancelled_repeatedly():
 
 def test_spool_waits_for_the_thread_that_creates_its_folder(tmp_path):
     spool = ImportExportDirectory(tmp_path / "spool")
-    spool._allocate_path_within_quota = work = Blocked()
+    spool._allocate_path = work = Blocked()
     assert asyncio.run(work.outlasts_cancellation(spool.allocate_file_path()))
 
 
@@ -58,6 +59,6 @@ def test_upload_closes_its_file_after_the_thread_ends(step):
     async def receive():
         return {"type": "http.request", "body": b"SELECT 1;"}
 
-    request = Request({"type": "http", "headers": []}, receive)
-    assert asyncio.run(work.outlasts_cancellation(imports._receive_upload(request, upload)))
+    request = Request({"type": "http", "headers": [], TICKET_KEY: Mock()}, receive)
+    assert asyncio.run(work.outlasts_cancellation(imports._receive_upload(request, upload, AsyncMock())))
     assert closed_after_release == [True]
