@@ -39,12 +39,12 @@ class ForkClones:
             }
         for fork_id, since in self._first_seen_at_by_fork_id.items():
             if now - since >= seconds:
-                with contextlib.suppress(
-                    OSError
-                ):  # another follower was quicker, or the fork uses its folder
+                # Only the follower that removes the marker continues. A second one would create the directory again
+                # when it takes the lock. `rmdir` fails if the fork uses its folder.
+                with contextlib.suppress(OSError):
+                    (self._markers / fork_id).unlink()
                     directory = self._primary_directory(fork_id)
                     DatabaseFileGeneration.remove_unused_prepopulated_dir(directory)
-                    (self._markers / fork_id).unlink()
                     directory.parent.rmdir()
 
     def _primary_directory(self, fork_id: str) -> Path:
