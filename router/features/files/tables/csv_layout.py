@@ -292,11 +292,13 @@ def _parse_sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleR
 
     def shortened_lines() -> Iterator[str]:
         for at, text in enumerate(lines):
-            if len(text) > _MAX_SAMPLED_CELLS_PER_ROW:
+            if len(text) <= _MAX_SAMPLED_CELLS_PER_ROW:
+                yield text
+            elif layout.delimiter not in text and '"' not in text:  # one cell, whose start is enough
+                yield text[:_MAX_SAMPLED_CELLS_PER_ROW]
+            else:
                 ends = layout.delimiter_offsets(text, _MAX_SAMPLED_CELLS_PER_ROW, starts_in_quotes=at > line)
                 yield text[: ends[-1]] if len(ends) == _MAX_SAMPLED_CELLS_PER_ROW else text
-            else:
-                yield text
 
     reader: Any = layout.create_reader(shortened_lines(), strict=False)
     with contextlib.suppress(CsvError):  # the error is reported, with its line, when the file is read

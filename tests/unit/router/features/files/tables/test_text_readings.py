@@ -292,3 +292,22 @@ def test_delimiters_in_quotes_are_not_counted_as_fields(parse, monkeypatch):
     text = ",," * 20_000 + '"\n' + ",,," * 20_000
     quoted = text.replace('"', '""')
     assert parse("a,b,c\n" + f'5" disk,"{quoted}",1\n' * 3).rows == [('5" disk', text, 1)] * 3
+
+
+@pytest.mark.parametrize("header", ["a", "a,b"])
+def test_long_line_is_sampled_briefly_by_delimiters_that_it_lacks(tmp_path, monkeypatch, header):
+    row, parse_sample, longest = (
+        ("x" * 200_000, "y")[: header.count(",") + 1],
+        csv_layout._parse_sample_rows,
+        {},
+    )
+
+    def measured(lines, layout):
+        rows = parse_sample(lines, layout)
+        longest[layout.delimiter] = max(len(cell) for one in rows for cell in one.cells)
+        return rows
+
+    monkeypatch.setattr(csv_layout, "_parse_sample_rows", measured)
+    (tmp_path / "t").write_text(f"{header}\n{','.join(row)}\n")
+    assert read(tmp_path / "t", tmp_path / "scratch").rows == [row]
+    assert max(longest[one] for one in ";\t|") < 50_000
