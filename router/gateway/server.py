@@ -7,6 +7,7 @@ import ipaddress
 import socket
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Final
 
 import uvicorn
@@ -21,6 +22,11 @@ from raylite.router.http.origins import checked_origins
 from raylite.router.http.ports import AllowAllAuthorizer, Authorizer
 
 _LISTEN_BACKLOG: Final = 2048
+_LISTENING_DESCRIPTORS: Final = 32
+"""In each iteration, uvloop accepts one connection from each descriptor of the listening socket.
+
+With only one descriptor, a busy gateway would leave a new connection for seconds behind another client's thousand.
+"""
 _GIL_SWITCH_SECONDS: Final = 0.0005
 """While a thread works for one client, the event loop waits this long after each system call. The default is 5 ms."""
 LISTEN_FAILURE_ADVICE: Final = (
@@ -79,8 +85,10 @@ class HttpServer:
             configuration.load()
             self._uvicorn = uvicorn.Server(configuration)
             gc.freeze()  # a full collection would otherwise stall every client to visit all imported modules
-            on_ready()
-            await self._uvicorn.serve(sockets=[bound])
+            with ExitStack() as stack:
+                copies = [stack.enter_context(bound.dup()) for _ in range(_LISTENING_DESCRIPTORS - 1)]
+                on_ready()
+                await self._uvicorn.serve(sockets=[bound, *copies])
 
 
 def check_options(options: GatewayOptions) -> None:
