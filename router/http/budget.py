@@ -25,15 +25,21 @@ TICKET_KEY: Final = "raylite.ticket"
 _RATE_BURST_SECONDS: Final = 1.0
 """An idle client may send as many requests at once as its rate allows in this time."""
 _CPU_BURST_SECONDS: Final = 0.05
-_SECONDS_PER_REJECTION: Final = 0.005
-_REJECTION_BURST_SECONDS: Final = 0.25
-_MAX_REJECTION_DELAY_SECONDS: Final = 2.0
+_SECONDS_PER_REJECTION: Final = 0.01
+_REJECTION_BURST_SECONDS: Final = 0.5
+_MAX_REJECTION_DELAY_SECONDS: Final = 10.0
 _SHARE_OF_ONLY_CLIENT: Final = 0.9
 """The part of the event loop's time that a client gets while no other is active. In the rest, others can arrive."""
 _ACTIVE_SECONDS: Final = 2.0
 """The time for which a client counts as active after the event loop has worked for it."""
 _SLICE_SECONDS: Final = 0.001
 """The run time after which `Client.pause` lets other tasks run."""
+_ITERATION_SECONDS: Final = 0.002
+"""The time in one iteration of the event loop after which a client's steps queue, and start one in each iteration.
+
+Every request needs many iterations, and so does the queue of new connections. The share of the CPU alone does not keep
+them short, because a client never reaches its share if the gateway gets only a part of a core.
+"""
 _WAITING_RESERVATION_BYTES: Final = 1 << 20
 _RESERVATION_RETRY_SECONDS: Final = 0.02
 _THREAD_THRESHOLD_BYTES: Final = 64 << 10
@@ -72,9 +78,11 @@ class Budget:
         """Return the part of the event loop's time that a client may use, and note that the client is active."""
         if client is not self._last_client:
             self._last_client, self._last_switch_at = client, now
-        if now - self._last_switch_at > _ACTIVE_SECONDS:
-            return _SHARE_OF_ONLY_CLIENT
-        return 1 / (2 + self.paused_clients)
+        return 1 / (2 + self.paused_clients) if self.is_contended(now) else _SHARE_OF_ONLY_CLIENT
+
+    def is_contended(self, now: float) -> bool:
+        """Return whether more than one client is active."""
+        return now - self._last_switch_at <= _ACTIVE_SECONDS
 
 
 class Client:
@@ -93,6 +101,7 @@ class Client:
         self._rejections = Meter(_REJECTION_BURST_SECONDS)
         self._paused, self._thread, self._reserving = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
         self._slice_began = math.inf
+        self._iteration_seconds = 0.0
 
     def count_request(self) -> float:
         """Count a request against the rate limit and return 0.0, or return the seconds until one is allowed."""
@@ -128,8 +137,12 @@ class Client:
         """
         if thread_time() - self._slice_began > _SLICE_SECONDS:
             await asyncio.sleep(0)
-        if self._cpu.wait_seconds(monotonic()) or self._paused.locked():
+        now = monotonic()
+        must_yield = self._iteration_seconds > _ITERATION_SECONDS and self.budget.is_contended(now)
+        if must_yield or self._cpu.wait_seconds(now) or self._paused.locked():
             async with _deadline_for_turn(), self._paused:
+                if must_yield:
+                    await asyncio.sleep(0)
                 while seconds := self._cpu.wait_seconds(monotonic()):
                     self.budget.paused_clients += 1
                     try:
@@ -177,6 +190,16 @@ class Client:
             self._thread.release()
             self.charge(cpu_seconds)
 
+    def _end_slice(self, seconds: float) -> None:
+        self._slice_began = math.inf
+        if not self._iteration_seconds:
+            asyncio.get_running_loop().call_soon(self._begin_iteration)
+        self._iteration_seconds += seconds
+        self.charge(seconds)
+
+    def _begin_iteration(self) -> None:
+        self._iteration_seconds = 0.0
+
 
 @asynccontextmanager
 async def _deadline_for_turn(resource: str = "time") -> AsyncGenerator[None]:
@@ -221,8 +244,7 @@ class _MeteredCoroutine(Coroutine[Any, Any, ResultT]):
         try:
             return resume(*arguments)
         finally:
-            client._slice_began = math.inf
-            client.charge(thread_time() - began)
+            client._end_slice(thread_time() - began)
 
 
 class Ticket:

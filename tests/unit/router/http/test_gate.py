@@ -264,6 +264,32 @@ def test_a_client_that_has_used_its_time_waits_and_another_does_not(monkeypatch)
     asyncio.run(case())
 
 
+@pytest.mark.parametrize(("is_alone", "steps"), [(False, 3), (True, 100)])
+def test_a_client_within_its_share_starts_few_steps_in_one_iteration(monkeypatch, is_alone, steps):
+    """The gateway gets a tenth of a core, so no client can use up its share."""
+    done = []
+    monkeypatch.setattr(budget, "thread_time", lambda: 0.0009 * len(done))
+    monkeypatch.setattr(budget, "monotonic", lambda: 0.009 * len(done))
+    if is_alone:
+        monkeypatch.setattr(budget, "_ACTIVE_SECONDS", -1)
+
+    async def step(client, number):
+        await client.pause()
+        done.append(number)
+
+    async def case():
+        shared = budget.Budget()
+        shared.client("modest").charge(0.0)
+        greedy, counts = shared.client("greedy"), []
+        tasks = asyncio.gather(*(greedy.metered(step(greedy, number)) for number in range(100)))
+        while not tasks.done():
+            await asyncio.sleep(0)
+            counts.append(len(done) - sum(counts))
+        assert (done, max(counts)) == ([*range(100)], steps)
+
+    asyncio.run(case())
+
+
 def test_the_wait_for_time_has_a_deadline(monkeypatch):
     monkeypatch.setattr(limits, "HTTP_TURN_SECONDS", 0.01)
 
@@ -279,5 +305,5 @@ def test_the_wait_for_time_has_a_deadline(monkeypatch):
 def test_a_flood_of_rejections_is_spread_out(monkeypatch):
     monkeypatch.setattr(budget, "monotonic", lambda: 5.0)
     client = budget.Budget().client("a")
-    delays = [client.count_rejection() for _ in range(1000)]
-    assert (delays[40], delays[250], delays[-1]) == pytest.approx((0.0, 1.0, 2.0), abs=0.01)
+    delays = [client.count_rejection() for _ in range(2000)]
+    assert (delays[40], delays[150], delays[-1]) == pytest.approx((0.0, 1.0, 10.0), abs=0.02)
