@@ -358,9 +358,14 @@ def _calls(results: Results) -> str:
 
 
 def _runs(results: Results) -> str:
-    machines = dict.fromkeys(run["machine"] for run in results.values())
-    rows = [(f"`{run['command']}`", run["date"], str(run["load"])) for run in results.values()]
-    return f"Machine: {'; '.join(machines)}.\n\n{table(('Command', 'Date', 'Load average at start'), rows)}"
+    rows_by_machine: dict[str, list[tuple[str, ...]]] = {}
+    for run in results.values():
+        row = (f"`{run['command']}`", run["date"], str(run["load"]))
+        rows_by_machine.setdefault(run["machine"], []).append(row)
+    return "\n\n".join(
+        f"Machine: {machine}.\n\n{table(('Command', 'Date', 'Load average at start'), rows)}"
+        for machine, rows in rows_by_machine.items()
+    )
 
 
 def _vectors(results: Results) -> str:
