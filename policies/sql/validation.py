@@ -21,6 +21,8 @@ _MAX_PARAM_BYTES_IN_CACHED_STATEMENT: Final = 64 << 10
 _ALWAYS_VALID_PARAMETER_TYPES: Final = frozenset({float, bool, type(None)})
 _STRING_AND_BLOB_TYPES: Final = (str, bytes)
 _FAST_PATH_PARAMETER_TYPES: Final = _ALWAYS_VALID_PARAMETER_TYPES | {int, str}
+_VALUES_PER_BULK_CHECK: Final = 16_384
+"""A bulk check holds the GIL, so one check of millions of values would stall the event loop from any thread."""
 
 
 def validate_query(query: Query) -> None:
@@ -86,24 +88,31 @@ def _check_parameter_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -
         raise ParameterError("run_many() needs at least one row of parameters")
     if len(rows) > limits.MANY_ROWS:
         raise LimitExceeded("the number of parameter rows", len(rows), limits.MANY_ROWS, "rows")
+    step = max(1, _VALUES_PER_BULK_CHECK // max(1, *map(len, rows)))
+    for start in range(0, len(rows), step):
+        if _are_usual_rows(block := rows[start : start + step]):
+            continue
+        for number, row in enumerate(block, start + 1):
+            try:
+                _check_params(row, dialect)
+            except ParameterError as error:
+                raise ParameterError(f"row {number}: {error.message}") from None
+
+
+def _are_usual_rows(rows: Sequence[tuple[Value, ...]]) -> bool:
+    """Return whether the rows have only numbers, NULLs and ASCII text, all within the limits."""
     values = list(chain.from_iterable(rows))
     numbers = [one for one in values if isinstance(one, int)]
     text = "".join([one for one in values if isinstance(one, str)])
-    is_usual = (
-        _FAST_PATH_PARAMETER_TYPES.issuperset(map(type, values)) and text.isascii() and "\0" not in text
-    )
-    is_usual = is_usual and len(text) <= limits.VALUE_BYTES and max(map(len, rows)) <= limits.PARAMETERS
-    if (
-        is_usual
+    return (
+        _FAST_PATH_PARAMETER_TYPES.issuperset(map(type, values))
+        and text.isascii()
+        and "\0" not in text
+        and len(text) <= limits.VALUE_BYTES
+        and max(map(len, rows)) <= limits.PARAMETERS
         and min(numbers, default=0) >= _MIN_SQLITE_INTEGER
         and max(numbers, default=0) <= _MAX_SQLITE_INTEGER
-    ):
-        return
-    for number, row in enumerate(rows, 1):
-        try:
-            _check_params(row, dialect)
-        except ParameterError as error:
-            raise ParameterError(f"row {number}: {error.message}") from None
+    )
 
 
 def _check_params(params: Sequence[Value], dialect: Dialect) -> None:
