@@ -101,6 +101,9 @@ class Forwarder:
 
         def decode() -> Query:
             query = message.to_query(self._query_number(message.query_id), max_seconds)
+            for one in message.stmts:
+                while one.arg_rows:  # freeing millions of values at once would stall the event loop
+                    one.arg_rows.pop()
             return _validated(query) if may_write else _restricted_to_reads(_validated(query))
 
         size = sum(
