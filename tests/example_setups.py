@@ -121,8 +121,10 @@ START_OVER = "raylite down; RAYLITE_DATA=$(mktemp -d -p $PWD)"
 RAY_TOKEN = "RAY_AUTH_MODE=token; ray get-auth-token --generate"
 NEW_HEAD = f"{RAY_TOKEN}; start-ray-node --head"
 WORKER = 'start-ray-node --address="$HEAD" --labels=raylite.io/storage=true'
+SETTLE = "for _ in $(seq 10); do raylite status && break; sleep 1; done"
+"""`raylite status` fails while a new replica connects, and a script types faster than a reader."""
 FIND_WORKER = "NODE=$(raylite status --json | jq -er '[.nodes.held[] | select(.head | not)][0].id')"
-UP_ON_NODES = f'RAY_ADDRESS="$HEAD" {UP}; {FILL}; {FIND_WORKER}'
+UP_ON_NODES = f'RAY_ADDRESS="$HEAD" {UP}; {FILL}; {SETTLE}; {FIND_WORKER}'
 TWO_NODES = f"{NEW_HEAD} --labels=raylite.io/storage=true; {WORKER}; {UP_ON_NODES}"
 NO_SHOP = "raylite delete shop --yes"
 NEW_KEY = "RAYLITE_COLD_KEY=$(raylite cold new-key)"
@@ -451,5 +453,7 @@ def steps(source, port, spare_port):
             assert one.language == "sh", f"{source}: list the {one.language} block in CANNOT_RUN."
         options = {name: getattr(setup, name) for name in ("stdin", "prints", "then", "interrupt")}
         calls = f"run_shell({setup.before!r})\n" if setup.before else ""
+        if "raylite status" in code:
+            calls += f"run_shell({SETTLE!r})\n"
         found.append(Example("python", f"{calls}run_shell({code!r}, **{options!r})\n"))
     return found
