@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from raylite.policies.database_limits import NO_LIMITS, VersionedLimits
-from raylite.policies.freshness import ActorHealth
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RecoveryPoint
+from raylite.policies.status import ActorHealth
 from raylite.policies.system import primary_actor_name, replica_actor_name
 
 

@@ -6,23 +6,9 @@ lacks an entry which was committed ten seconds ago lags by at least ten seconds,
 
 from __future__ import annotations
 
-import msgspec
-
 from raylite.policies.limits import MAX_COMMIT_HISTORY_SAMPLES
 
 _LAG_ROUNDING_STEPS_PER_DECADE = (1, 2, 5)
-
-
-class ActorHealth(msgspec.Struct, frozen=True):
-    """Whether a primary or replica responded to the routing actor's last poll, and how far it lags.
-
-    Attributes:
-        alive: Whether the actor responded.
-        lag_ms: The approximate age of its data. It is 0 if no entry is known to be missing, and None if unknown.
-    """
-
-    alive: bool = True
-    lag_ms: float | None = None
 
 
 class CommitTimeSamples:

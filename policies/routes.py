@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from raylite.policies.catalogue import ActorPlacement, RouteEntry
-from raylite.policies.freshness import ActorHealth
+from raylite.policies.status import ActorHealth
 
 MAX_CACHED_ROUTES_PER_CLIENT: Final = 10_000
 """Maximum number of databases whose routes one client caches and subscribes to."""

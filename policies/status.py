@@ -305,3 +305,15 @@ class Restored(msgspec.Struct, frozen=True):
 
     bookmark: str
     undo: str
+
+
+class ActorHealth(msgspec.Struct, frozen=True):
+    """Whether a primary or replica responded to the routing actor's last poll, and how far it lags.
+
+    Attributes:
+        alive: Whether the actor responded.
+        lag_ms: The approximate age of its data. It is 0 if no entry is known to be missing, and None if unknown.
+    """
+
+    alive: bool = True
+    lag_ms: float | None = None

@@ -29,7 +29,7 @@ from raylite.actors.core.chunk import (
     parse_chunk_metadata,
 )
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.core.log_index import record_epoch_start
+from raylite.actors.core.log_base import record_epoch_start
 from raylite.actors.platform import machine, operations
 from raylite.actors.storage.files import FileSystem, require_free_space, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE

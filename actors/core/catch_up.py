@@ -11,7 +11,7 @@ import msgspec
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.log_index import LogBase
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.progress import PeerProgress, PeerReplicationState
 from raylite.actors.core.quorum import CommitIndex
 from raylite.actors.core.sending import AppendSender, SendAppend

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable
 
-from raylite.actors.core.log_index import record_epoch_start
+from raylite.actors.core.log_base import record_epoch_start
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY, MAX_KEPT_LOG_DIGESTS

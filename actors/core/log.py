@@ -9,6 +9,7 @@ import msgspec
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     JournalWriteEffect,
     StoreChunk,
@@ -17,7 +18,7 @@ from raylite.actors.core.log_effects import (
     StoreLogBase,
     StoreLogTruncation,
 )
-from raylite.actors.core.log_index import LogBase, LogIndex
+from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Members

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.actors.core.log_index import LogBase
+from raylite.actors.core.log_base import LogBase
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members
 

@@ -18,7 +18,7 @@ from typing import Protocol
 import msgspec
 
 from raylite.actors.core.log import StoredLog
-from raylite.actors.core.log_index import LogBase
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.errors import Corrupt, StorageFull

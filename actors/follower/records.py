@@ -23,6 +23,7 @@ import zlib
 import msgspec
 
 from raylite.actors.core.chunk import check_chunk_format_version, decode_members, encode_members
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -33,7 +34,7 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import JournalRecordLocation, LogBase
+from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
 from raylite.policies.errors import Corrupt
 from raylite.policies.versions import check_stored_format_version, unknown_format_error

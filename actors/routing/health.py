@@ -17,9 +17,10 @@ from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.policies import limits
 from raylite.policies.catalogue import ActorPlacement, RouteEntry
 from raylite.policies.errors import Error
-from raylite.policies.freshness import ActorHealth, CommitTimeSamples
+from raylite.policies.freshness import CommitTimeSamples
 from raylite.policies.hosting import HostedActorBookmarkChanges
 from raylite.policies.routes import actor_health_until_first_report, replicas_and_primary
+from raylite.policies.status import ActorHealth
 
 NEW_REPLICA_POLL_SECONDS: Final = 0.1
 """Pause before a host is first polled for a new replica's health. Later pauses double.

@@ -38,3 +38,8 @@ def parameter_names(sql: str) -> list[str | None]:
             seen.add(text)
             names.append(text)
     return names
+
+
+def null_for_each_parameter(sql: str) -> list[None]:
+    """Return a NULL for each parameter of the statement."""
+    return [None] * len(parameter_names(sql))

@@ -4,35 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
-from operator import attrgetter
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
-from raylite.actors.cluster import gateways, head_status, nodes, ray_calls, restart_history, system
-from raylite.actors.cluster.head import run_head_request
-from raylite.actors.cluster.nodes import ActorLocation
-from raylite.actors.host.host import Host
+from raylite.actors.cluster import nodes, ray_calls
 from raylite.actors.ports.listing import fetch_database_page
-from raylite.actors.ports.rpc import make_actor_proxy
-from raylite.actors.registry.registry import Registry
-from raylite.actors.service.service import ActorService
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
-from raylite.policies.config import non_default_settings
-from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
-from raylite.policies.head import HeadStatus
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
+from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
-from raylite.policies.placement.node_report import NodeReport
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.restarts import Restart
-from raylite.policies.status import ActorStatus, DrainStatus, QueryInFlight, Restored, Survival, Verified
-from raylite.policies.system import REGISTRY_ACTOR_NAME
+from raylite.policies.status import QueryInFlight, Restored, Verified
 from raylite.router.admin.followers import (
     rebalance_followers_over_nodes,
     recover_database_without_quorum,
@@ -42,66 +29,21 @@ from raylite.router.cli.printing.progress import (
     reserve_stdout_for_results,
     show_progress_spinner,
 )
+from raylite.router.cli.status.system import (
+    SystemStatus,
+    cancel_query,
+    fetch_running_queries,
+    fetch_status_with_busiest_databases,
+    fetch_system_status,
+    unstarted_replicas,
+)
 from raylite.router.client import api
-from raylite.router.client.admin import fetch_actor_statuses
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo, expected_running_actor_names
 from raylite.router.client.moments import format_time_us
 from raylite.router.client.regions import check_region_is_known
 from raylite.router.execution.background import background
 
 ResultT = TypeVar("ResultT")
-
-
-class SystemStatus(msgspec.Struct, frozen=True):
-    """The status of a raylite system and of all its actors.
-
-    Attributes:
-        missing: The actors that did not respond.
-        tolerated_nodes: How many arbitrary nodes can be lost without losing a quorum.
-        asleep: The number of hibernating databases.
-        homes: The location of each actor, by name.
-        crowded: Whether some database's followers share a node although less used nodes are available.
-        settings: The settings that differ from their defaults.
-        hosted: The number of awake databases whose primaries run in shared host actors.
-        guests: The hosted primaries and replicas that `CliSession.status_with_busiest_databases` sampled, by
-            host actor.
-        starting: The replicas among `missing` whose process has not started.
-        drains: The status of each node that raylite is moving its actors off.
-        head: The status of Ray's head node, or None without Ray. It does not affect `is_healthy`.
-        restarts: The recent restarts of actors, newest first. They do not affect `is_healthy`.
-        durability: What a new database would survive with each choice of durability.
-    """
-
-    actors: tuple[ActorStatus, ...]
-    missing: tuple[str, ...]
-    tolerated_nodes: int
-    asleep: int = 0
-    homes: dict[str, ActorLocation] = {}
-    crowded: bool = False
-    settings: dict[str, float | str] = {}
-    hosted: int = 0
-    guests: dict[str, list[ActorStatus]] = {}
-    starting: tuple[str, ...] = ()
-    drains: tuple[DrainStatus, ...] = ()
-    nodes: NodeReport = NodeReport()
-    head: HeadStatus | None = None
-    restarts: tuple[Restart, ...] = ()
-    durability: dict[str, Survival] = {}
-
-    @property
-    def databases(self) -> int:
-        """The total number of databases, including those that are hibernating."""
-        names = (*self.missing, *(one.actor for one in self.actors))
-        return sum(name.startswith("primary:") for name in names) + self.hosted + self.asleep
-
-    @property
-    def is_healthy(self) -> bool:
-        """Whether every actor responded and none reported a problem."""
-        return not self.missing and not any(one.problems for one in self.actors)
-
-
-def _replicas_not_yet_started(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]:
-    return tuple(actor for actor in missing if actor.startswith("replica:") and actor not in homes)
 
 
 class CliSession:
@@ -121,7 +63,7 @@ class CliSession:
 
     def system_status(self) -> SystemStatus:
         """Return the status of the system and of all its actors."""
-        return background.run(self._fetch_system_status())
+        return background.run(fetch_system_status())
 
     def status_with_busiest_databases(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
         """Return the system's status, including the busiest databases in shared host actors.
@@ -129,15 +71,15 @@ class CliSession:
         A host actor runs the primaries and replicas of many databases. It reports only its busiest ones whose
         database name matches the GLOB `pattern`, and those of the databases in `names`.
         """
-        return background.run(self._fetch_status_with_busiest_databases(pattern, tuple(names)))
+        return background.run(fetch_status_with_busiest_databases(pattern, tuple(names)))
 
     def running_queries(self) -> list[QueryInFlight]:
         """Return the running queries of all primaries and replicas, longest-running first. Each is listed once."""
-        return background.run(self._fetch_running_queries())
+        return background.run(fetch_running_queries())
 
     def cancel_query(self, number: int) -> QueryInFlight:
         """Cancel a query and return its description. Raise `QueryNotFound` if it is not running."""
-        return background.run(self._cancel_query(number))
+        return background.run(cancel_query(number))
 
     def create_database(
         self,
@@ -207,7 +149,7 @@ class CliSession:
         """
         missing = set(expected_running_actor_names(info)) - {one.actor for one in info.actors}
         return (
-            _replicas_not_yet_started(missing, nodes.actor_locations())
+            unstarted_replicas(missing, nodes.actor_locations())
             if missing and not info.host and not api.uses_in_process_system()
             else ()
         )
@@ -267,80 +209,6 @@ class CliSession:
             span = database.span()
             bookmark = span.newest if timestamp is None else database.at(timestamp).bookmark
         return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": format_time_us(span.oldest_us)}
-
-    async def _fetch_running_queries(self) -> list[QueryInFlight]:
-        overview = await make_actor_proxy(
-            Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
-        ).overview()
-        copies = [
-            one
-            for one in overview.actors
-            if is_primary_or_replica(one) or one.startswith(HOST_ACTOR_NAME_PREFIX)
-        ]
-        asked = [
-            make_actor_proxy(
-                ActorService, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS
-            ).list_running_queries()
-            for one in copies
-        ]
-        answers = await asyncio.gather(*asked, return_exceptions=True)
-        found = [one for answer in answers if not isinstance(answer, BaseException) for one in answer]
-        # A forwarded query is listed twice. Keep the entry of the actor that runs it, which is the younger one.
-        runs = {
-            one.query_id or id(one): one for one in sorted(found, key=attrgetter("seconds"), reverse=True)
-        }
-        return [*runs.values()]
-
-    async def _cancel_query(self, number: int) -> QueryInFlight:
-        for one in await self._fetch_running_queries():
-            if one.query_id == number:
-                await make_actor_proxy(ActorService, ray_calls.call, one.actor).cancel_query(number)
-                return one
-        raise QueryNotFound(f"{number:x}")
-
-    async def _fetch_system_status(self) -> SystemStatus:
-        overview = await make_actor_proxy(
-            Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
-        ).overview()
-        actors = (*overview.actors, *await gateways.list_gateway_names())
-        statuses = await fetch_actor_statuses(actors, ray_calls.call)
-        answered = {one.actor for one in statuses}
-        missing = tuple(one for one in actors if one not in answered)
-        homes = await run_head_request(nodes.actor_locations)
-        running = await run_head_request(system.running_system_settings)
-        on_ray = nodes.is_connected()
-        changed = non_default_settings(running.config) if running else {}
-        return SystemStatus(
-            statuses,
-            missing,
-            overview.tolerated_node_losses,
-            overview.hibernating_database_count,
-            homes,
-            overview.followers_share_nodes,
-            changed,
-            overview.hosted_database_count,
-            nodes=await run_head_request(nodes.report_nodes_in_use) if on_ray else NodeReport(),
-            starting=_replicas_not_yet_started(missing, homes),
-            drains=overview.drains,
-            durability=overview.survival_by_durability,
-            head=await run_head_request(head_status.read_head_status) if on_ray else None,
-            restarts=await run_head_request(restart_history.read_recent_restarts) if on_ray else (),
-        )
-
-    async def _fetch_status_with_busiest_databases(
-        self, pattern: str, names: tuple[str, ...]
-    ) -> SystemStatus:
-        found = await self._fetch_system_status()
-        hosts = [one.actor for one in found.actors if one.role == "host"]
-        asked = [
-            make_actor_proxy(
-                Host, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS
-            ).busiest_guest_statuses(pattern, names)
-            for one in hosts
-        ]
-        answers = zip(hosts, await asyncio.gather(*asked, return_exceptions=True), strict=True)
-        guests = {host: answer for host, answer in answers if not isinstance(answer, BaseException)}
-        return msgspec.structs.replace(found, guests=guests)
 
 
 def _run_with_progress(verb: str, name: str, work: Callable[[AsyncDatabase], Awaitable[ResultT]]) -> ResultT:

@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from raylite.policies.query import Value
-from raylite.policies.sql.description import parameter_names
 from raylite.policies.sql.tokens import TokenKind, tokens_of_kinds
 from raylite.router.dbapi import errors
 from raylite.router.execution.conversion import Bindable
@@ -41,11 +40,6 @@ def to_positional_values(sql: str, parameters: object) -> tuple[Value, ...]:
             for one in cast("Iterable[Any]", parameters)
         ]
     )
-
-
-def null_for_each_parameter(sql: str) -> list[None]:
-    """Return a NULL for each parameter of the statement."""
-    return [None] * len(parameter_names(sql))
 
 
 def _named_values_in_order(sql: str, parameters: Mapping[str, Any]) -> list[Any]:

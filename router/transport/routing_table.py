@@ -21,9 +21,9 @@ from raylite.actors.ports.peers import PeerActorClient
 from raylite.policies import limits
 from raylite.policies.catalogue import ActorPlacement, DatabaseEntry, RouteEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unavailable, Unreachable
-from raylite.policies.freshness import ActorHealth
 from raylite.policies.routes import MAX_CACHED_ROUTES_PER_CLIENT, RouteChanges, replicas_and_primary
 from raylite.policies.routing import Nearest, RoutingPolicy
+from raylite.policies.status import ActorHealth
 from raylite.policies.system import Settings
 from raylite.router import backends
 from raylite.router.transport.lookup_budget import RegistryLookupBudget

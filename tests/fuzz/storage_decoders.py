@@ -21,6 +21,7 @@ from raylite.actors.core.chunk import (
 )
 from raylite.actors.core.chunk import parse_chunk_metadata as described
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_records
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -31,7 +32,6 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower import records
 from raylite.actors.follower.checkpoint import DatabaseCheckpointEntry, JournalCheckpoint, ReplayStartRecord
 from raylite.actors.follower.checkpoint import decode as decode_checkpoint

@@ -8,7 +8,7 @@ import msgspec
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.storage_decoders import MEMBERS, PLACE, ROWS, WRITE
 
-from raylite.actors.core.log_index import LogBase
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.messages import ReplicationMessage
 from raylite.actors.stream import channel_codec
 from raylite.actors.stream.codec import (

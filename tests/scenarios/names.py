@@ -23,7 +23,7 @@ from raylite.actors.core.chunk import (
     encode_members,
     parse_chunk_metadata,
 )
-from raylite.actors.core.log_index import LogBase
+from raylite.actors.core.log_base import LogBase
 from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.quorum import Member, Members
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.log_index import LogBase
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.follower.follower import Follower
 from raylite.actors.ports.actors import RegistryMethodsForActors
 from raylite.actors.primary.primary import Primary

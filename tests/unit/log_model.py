@@ -18,6 +18,7 @@ from raylite.actors.core.chunk import (
     parse_chunks_metadata,
 )
 from raylite.actors.core.log import UnindexedLogRange
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -28,7 +29,6 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.checkpoint import (
     DatabaseCheckpointEntry,
     JournalCheckpoint,

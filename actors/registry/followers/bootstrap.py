@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.core import messages as m
-from raylite.actors.core.log_index import LogBase
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.policies import limits

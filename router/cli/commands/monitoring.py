@@ -118,11 +118,12 @@ def ui(host: str, port: int, data_dir: Path | None) -> None:
     The command needs raylite's `ui` extra.
     """
     require_extra("`raylite ui`", "ui", "nicegui")
+    from raylite.router.cli.ui.monitor import SystemMonitor
     from raylite.router.cli.ui.serving import serve as serve_pages
 
     with open_cli_session(data_dir) as session:
         serve_pages(
-            session,
+            SystemMonitor(partial(session.status_with_busiest_databases, ""), session.list_databases),
             host,
             port,
             lambda address: click.echo(f"Open {address} (Ctrl-C stops the server)", err=True),

@@ -14,8 +14,8 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.functions import register_sql_functions
+from raylite.policies.sql.description import null_for_each_parameter
 from raylite.policies.sql.tokens import quote_identifier
-from raylite.router.dbapi.parameters import null_for_each_parameter
 
 _EQUALITY_OPERATORS: Final = (apsw.SQLITE_INDEX_CONSTRAINT_EQ, apsw.SQLITE_INDEX_CONSTRAINT_IS)
 _RANGE_OPERATORS: Final = (

@@ -11,12 +11,12 @@ import msgspec
 
 from raylite.policies.errors import Error
 from raylite.policies.query import RayliteGeneratedSql
+from raylite.policies.sql.description import null_for_each_parameter
 from raylite.policies.status import StatementTotals
 from raylite.router.cli.printing.wording import QUERY_RANKING_MEASURES
 from raylite.router.cli.status.indexes import suggest_indexes
 from raylite.router.client import api
 from raylite.router.client.sync import Database
-from raylite.router.dbapi.parameters import null_for_each_parameter
 from raylite.router.features.usage.report import StatementUsage
 
 _READ_SCHEMA_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"

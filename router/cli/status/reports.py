@@ -40,9 +40,9 @@ from raylite.router.cli.printing.wording import (
     describe_unresponsive_actor,
     to_printable_single_line,
 )
-from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.insights import QueryInsight
 from raylite.router.cli.status.node_lines import format_node_report
+from raylite.router.cli.status.system import SystemStatus
 from raylite.router.client.database import DatabaseInfo, build_database_info, expected_running_actor_names
 
 _MAX_DISPLAYED_SQL_CHARACTERS = 200

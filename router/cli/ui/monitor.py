@@ -19,13 +19,13 @@ from raylite.policies.patterns import glob_for_names_containing
 from raylite.policies.status import ActorStatus, with_zero_lag_if_caught_up
 from raylite.policies.system import database_of_actor
 from raylite.router.cli.printing.wording import describe_primary_placement, describe_unresponsive_actor
-from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.status.top import (
+from raylite.router.cli.status.load import (
     ActorQueryRates,
     DatabaseQueryLoad,
     query_load_per_database,
     query_rates_of_all_actors,
 )
+from raylite.router.cli.status.system import SystemStatus
 
 MAX_LOAD_SAMPLES: Final = 300
 """The number of recent samples of the system's load that the web UI keeps for its charts."""

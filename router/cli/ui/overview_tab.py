@@ -14,7 +14,7 @@ from nicegui import ui
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.status import ActorStatus
 from raylite.router.cli.dataset import cities
-from raylite.router.cli.status.top import ActorQueryRates
+from raylite.router.cli.status.load import ActorQueryRates
 from raylite.router.cli.ui.administration import fetch_database_entry, set_read_replication
 from raylite.router.cli.ui.charts import Chart
 from raylite.router.cli.ui.dialogs import confirm

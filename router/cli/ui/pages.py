@@ -14,7 +14,7 @@ from starlette.requests import Request
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.router.cli.printing.wording import fault_tolerance_summary
-from raylite.router.cli.status.top import DatabaseQueryLoad, total_queries_per_second
+from raylite.router.cli.status.load import DatabaseQueryLoad, total_queries_per_second
 from raylite.router.cli.ui.charts import Chart
 from raylite.router.cli.ui.database_page import DatabasePage
 from raylite.router.cli.ui.dialogs import ask_for_database_and_create

@@ -10,7 +10,6 @@ import secrets
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Final
 from urllib.parse import parse_qsl, urlencode
 
@@ -23,7 +22,6 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.actors.platform.machine import describe_exception
 from raylite.policies.errors import Unreachable
-from raylite.router.cli.session import CliSession
 from raylite.router.cli.ui.downloads import DOWNLOAD_ROUTE, PendingDownloads
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.pages import WebPages
@@ -81,12 +79,9 @@ def build_asgi_app(monitor: SystemMonitor, key: str) -> FastAPI:
     return app
 
 
-def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None]) -> None:
+def serve(monitor: SystemMonitor, host: str, port: int, ready: Callable[[str], None]) -> None:
     """Serve the web pages until Ctrl-C. `ready` is called with the URL to open."""
-    monitor, key = (
-        SystemMonitor(partial(session.status_with_busiest_databases, ""), session.list_databases),
-        secrets.token_urlsafe(16),
-    )
+    key = secrets.token_urlsafe(16)
     try:
         listener = socket.create_server((host, port))
     except OSError as error:

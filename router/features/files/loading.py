@@ -28,15 +28,10 @@ from raylite.router.features.files.tables.options import Loaded, TableLoadOption
 from raylite.router.features.files.tables.output import TableExportFile
 from raylite.router.features.files.tables.target import DESCRIBE_COLUMNS_SQL, TargetTable, check_table_name
 from raylite.router.features.files.tables.upload import append_row_chunks, append_table_metadata_trailer
-from raylite.router.features.files.transfer.common import (
-    Exported,
-    ProgressCallback,
-    Step,
-    run_on_thread,
-    run_transfer_with_restarts,
-)
+from raylite.router.features.files.transfer.common import Exported, ProgressCallback, Step, run_on_thread
 from raylite.router.features.files.transfer.importing import Importer
 from raylite.router.features.files.transfer.local_files import copy_to_file_if_stream, temporary_folder
+from raylite.router.features.files.transfer.requests import run_transfer_with_restarts
 
 
 async def load_table(

@@ -20,7 +20,7 @@ from tests.compat.ui.contrast import faint_texts
 
 import raylite
 from raylite.actors.ports.listing import fetch_database_page
-from raylite.router.cli.session import SystemStatus
+from raylite.router.cli.status.system import SystemStatus
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.serving import build_asgi_app
 from raylite.router.client.process import process

@@ -19,7 +19,7 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.names import snapshot_folder
 from raylite.actors.cold.recovery import log_start_after_recovery
-from raylite.actors.core.log_index import LogBase
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry

@@ -10,6 +10,7 @@ import msgspec
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     JournalWriteEffect,
     StoreChunk,
@@ -21,7 +22,7 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import LogBase, LogIndex
+from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.quorum import Members
 

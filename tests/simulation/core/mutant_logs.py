@@ -12,8 +12,9 @@ from tests.simulation.core.cores import describe
 from raylite.actors.core import follower, messages, replica
 from raylite.actors.core import log as store
 from raylite.actors.core.chunk import Chunk, decode_header
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import JournalWriteEffect, StoreLogBase
-from raylite.actors.core.log_index import LogBase, LogIndex
+from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import Bookmark, extend_log_digest
 from raylite.policies.quorum import Member, Members
 

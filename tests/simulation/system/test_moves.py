@@ -23,7 +23,7 @@ from raylite.policies.config import Config
 from raylite.policies.errors import CursorLost, DrainIncomplete, OutcomeUnknown, TransactionLost
 from raylite.policies.placement.location import LocationRequest
 from raylite.router.features.files.transfer import importing
-from raylite.router.features.files.transfer.common import TransferRequestSender
+from raylite.router.features.files.transfer.requests import TransferRequestSender
 
 PRIMARY = "primary:shop"
 

@@ -23,18 +23,15 @@ from raylite.policies.features.transfer import (
     TransferOpenedReply,
 )
 from raylite.policies.sql.splitting import EXPORT_END_MARK, EXPORT_START_MARK
-from raylite.router.features.files.transfer.common import (
-    Exported,
-    ProgressCallback,
-    Step,
+from raylite.router.features.files.transfer.common import Exported, ProgressCallback, Step, run_on_thread
+from raylite.router.features.files.transfer.formats import DumpSelection, has_gzip_suffix
+from raylite.router.features.files.transfer.local_files import ExportDestination, open_gzip_writer
+from raylite.router.features.files.transfer.requests import (
     TransferRequestSender,
     close_transfer_on_exit,
-    run_on_thread,
     run_transfer_with_restarts,
     run_with_bounded_concurrency,
 )
-from raylite.router.features.files.transfer.formats import DumpSelection, has_gzip_suffix
-from raylite.router.features.files.transfer.local_files import ExportDestination, open_gzip_writer
 from raylite.router.query.router import Router
 
 _BYTES_PER_PROGRESS_REPORT: Final = 1 << 20

@@ -32,18 +32,15 @@ from raylite.policies.features.transfer import (
     UploadImportPartRequest,
 )
 from raylite.router.features.files.transfer import pipes
-from raylite.router.features.files.transfer.common import (
-    ImportedFile,
-    ProgressCallback,
-    Step,
+from raylite.router.features.files.transfer.common import ImportedFile, ProgressCallback, Step, run_on_thread
+from raylite.router.features.files.transfer.input_files import prepare_import_file
+from raylite.router.features.files.transfer.local_files import copy_to_file_if_stream, temporary_folder
+from raylite.router.features.files.transfer.requests import (
     TransferRequestSender,
     close_transfer_on_exit,
-    run_on_thread,
     run_transfer_with_restarts,
     run_with_bounded_concurrency,
 )
-from raylite.router.features.files.transfer.input_files import prepare_import_file
-from raylite.router.features.files.transfer.local_files import copy_to_file_if_stream, temporary_folder
 from raylite.router.query.router import Router
 
 

@@ -10,6 +10,7 @@ from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk, parse_chunk_metadata
 from raylite.actors.core.log import StoredLog
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -17,7 +18,7 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import LogBase, LogIndex
+from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import Bookmark, empty_log_bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 

@@ -15,6 +15,7 @@ from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, position_of
 
 from raylite.actors.core.log import UnindexedLogRange
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -23,7 +24,7 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import JournalRecordLocation, LogBase
+from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined, encode_record_fields

@@ -13,8 +13,8 @@ from tests.unit.log_model import DATABASES, chunk_of, entry
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import parse_chunks_metadata
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import StoreChunk
-from raylite.actors.core.log_index import LogBase
 from raylite.actors.stream.codec import WireMessage
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, empty_log_bookmark

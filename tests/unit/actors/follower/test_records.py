@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.chunk import EntryKind as ChunkKind
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -21,7 +22,6 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
     StorePromisedEpoch,
 )
-from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.records import (
     ENCODED_LOG_POSITION_BYTES,
     SYNC_MARK_RECORD,

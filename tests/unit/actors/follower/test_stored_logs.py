@@ -24,8 +24,9 @@ from tests.unit.log_model import (
 )
 
 from raylite.actors.core import messages as m
+from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import StoreLogBase
-from raylite.actors.core.log_index import JournalRecordLocation, LogBase
+from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower import checkpoint
 from raylite.actors.follower.checkpoint import make_deleted_database_entry
 from raylite.actors.follower.log_store import LogStore

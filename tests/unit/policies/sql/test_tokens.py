@@ -10,6 +10,7 @@ from contextlib import closing
 import apsw
 import pytest
 
+from raylite.policies.sql.description import null_for_each_parameter
 from raylite.policies.sql.fingerprints import fingerprint, replace_literals_with_placeholders
 from raylite.policies.sql.tokens import (
     TokenKind,
@@ -19,7 +20,6 @@ from raylite.policies.sql.tokens import (
     tokens,
     tokens_of_kinds,
 )
-from raylite.router.dbapi.parameters import null_for_each_parameter
 
 FRAGMENTS = (
     *";;;;'\"`[]*/-\n\t(é1x",

@@ -23,7 +23,6 @@ from raylite.router.cli.printing.output import (
 )
 from raylite.router.cli.printing.progress import reserve_stdout_for_results
 from raylite.router.cli.printing.wording import ACTOR_TABLE_COLUMN_HELP
-from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.insights import QueryInsight
 from raylite.router.cli.status.reports import (
     print_databases,
@@ -33,6 +32,7 @@ from raylite.router.cli.status.reports import (
     print_system_status,
     render_actor_table,
 )
+from raylite.router.cli.status.system import SystemStatus
 
 PLACE = str(Bookmark(12, 34_567, b"four", bytes(12)))
 STATUSES = [

@@ -21,8 +21,8 @@ from raylite.router.cli.printing.wording import (
     describe_restarts,
     fault_tolerance_summary,
 )
-from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status import reports
+from raylite.router.cli.status.system import SystemStatus
 
 LAPTOP = build_head_node_status("memory", ["registry", "follower:0"], [])
 

@@ -13,17 +13,16 @@ from rich.console import Console
 
 from raylite.policies.head import HeadStatus
 from raylite.policies.status import ActorStatus, Work
-from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.keyboard import watch_quit_key
-from raylite.router.cli.status.top import (
-    QUERY_LOAD_COLUMN_HELP,
+from raylite.router.cli.status.load import (
     DatabaseQueryLoad,
     actor_query_rates,
     query_load_per_database,
     query_rates_of_all_actors,
-    render_top_screen,
     total_queries_per_second,
 )
+from raylite.router.cli.status.system import SystemStatus
+from raylite.router.cli.status.top import QUERY_LOAD_COLUMN_HELP, render_top_screen
 
 
 def copy(actor: str, work: Work, pid: int = 1, lag_ms: float | None = None) -> ActorStatus:

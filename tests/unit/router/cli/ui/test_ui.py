@@ -14,7 +14,7 @@ from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.policies.errors import Unreachable
 from raylite.policies.patterns import name_matches_glob
 from raylite.policies.status import ActorStatus, Work
-from raylite.router.cli.session import SystemStatus
+from raylite.router.cli.status.system import SystemStatus
 from raylite.router.cli.ui.monitor import DATABASES_PER_PAGE, SystemMonitor
 from raylite.router.cli.ui.serving import ACCESS_KEY_COOKIE_NAME, AccessKeyMiddleware
 
