@@ -10,8 +10,8 @@ from raylite.actors.features.live.budget import LiveQueryCpuBudget
 from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.scheduler.resources import SqlExecutionResources
 from raylite.actors.service.service import ActorService
-from raylite.policies import limits
-from raylite.policies.config import Config
+from raylite.protocol import limits
+from raylite.protocol.config import Config
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,10 +31,10 @@ import raylite
 from benchmarks.peers import ACCOUNTS, TEXT, Once, Peer, running, two_accounts
 from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
-from raylite.router.client import api
-from raylite.router.client.admin import open_database_handle
-from raylite.router.client.runtime import Runtime, client_region
-from raylite.router.execution.background import background
+from raylite.client import api
+from raylite.client.admin import open_database_handle
+from raylite.client.runtime import Runtime, client_region
+from raylite.router.background import background
 
 ROUNDS = 5
 CALLS = 200

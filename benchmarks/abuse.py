@@ -29,10 +29,10 @@ import raylite
 from benchmarks.peers import free_ports
 from benchmarks.record import Recorder
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.policies import limits
-from raylite.policies.tokens import Scope
-from raylite.router.execution.background import background
-from raylite.router.gateway import gateway, tokens
+from raylite.gateway import gateway, tokens
+from raylite.protocol import limits
+from raylite.protocol.tokens import Scope
+from raylite.router.background import background
 
 MB = 1 << 20
 REQUESTS_PER_SECOND = 20

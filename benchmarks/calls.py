@@ -23,7 +23,7 @@ import raylite
 from benchmarks.__main__ import Raylite, cpu_ms_since, cpu_seconds, one_round_ms, processes_by_system
 from benchmarks.peers import ACCOUNTS, Once, Postgres, postgres, two_accounts
 from benchmarks.record import Recorder
-from raylite.router.execution.background import background
+from raylite.router.background import background
 
 CALL, TRANSACTION = "raylite, `db.call`", "raylite, `db.transaction()`"
 SPECULATIVE = "raylite, `db.transaction(speculative=True)`"

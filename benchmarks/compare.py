@@ -138,7 +138,7 @@ def http_writer(data: Path) -> Callable[[], None]:
         sys.executable,
         "-P",
         "-m",
-        "raylite.router.cli.main",
+        "raylite.router.cli.main",  # every release has this name
         "serve",
         "--insecure",
         f"--port={port}",

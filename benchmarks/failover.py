@@ -17,8 +17,8 @@ from rich.console import Console
 import raylite
 from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
-from raylite.policies.status import ActorStatus
-from raylite.router.execution.background import background
+from raylite.protocol.status import ActorStatus
+from raylite.router.background import background
 
 WRITE_SECONDS = 0.01
 BETWEEN_SECONDS = 3.0

@@ -22,11 +22,11 @@ import raylite
 from benchmarks.fork import until_calm
 from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
-from raylite.policies.config import PLACEMENT_MODE_NAMES
-from raylite.policies.status import SystemOverview
-from raylite.router.cli.lifecycle.cluster import descendant_pids
-from raylite.router.client import api
-from raylite.router.execution.background import background
+from raylite.cli.lifecycle.cluster import descendant_pids
+from raylite.client import api
+from raylite.protocol.config import PLACEMENT_MODE_NAMES
+from raylite.protocol.status import SystemOverview
+from raylite.router.background import background
 
 HIBERNATE_SECONDS = 5.0
 LIMIT_SECONDS = 600.0

@@ -21,8 +21,8 @@ from benchmarks.__main__ import ROUNDS, Raylite, Turns, in_turns, show_turns
 from benchmarks.peers import ACCOUNTS, TEXT, Once, free_ports
 from benchmarks.record import Recorder
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.router.execution.background import background
-from raylite.router.gateway import gateway
+from raylite.gateway import gateway
+from raylite.router.background import background
 
 WORKERD = Path("tests/compat/clients/node_modules/@cloudflare/workerd-linux-64/bin/workerd")
 SESSIONS = 8

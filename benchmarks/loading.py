@@ -24,7 +24,7 @@ from typing import Any
 import raylite
 from benchmarks.record import Recorder
 from raylite import dbapi
-from raylite.policies import limits
+from raylite.protocol import limits
 
 COLUMNS = ("id", "customer", "zip", "qty", "price")
 CREATE = "CREATE TABLE t (id BIGINT, customer TEXT, zip TEXT, qty BIGINT, price DOUBLE PRECISION)"

@@ -23,7 +23,7 @@ from rich.table import Table
 import raylite
 from benchmarks import peers
 from benchmarks.record import Recorder
-from raylite.router.execution.background import background
+from raylite.router.background import background
 
 PAUSE_SECONDS = 0.01
 """The pause after each write, in which the listeners begin to wait again."""

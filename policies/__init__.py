@@ -1,1 +1,1 @@
-"""Shared data types, limits and pure decisions. Nothing here uses Ray, SQLite, asyncio, a clock or randomness."""
+"""Pure decisions: routing, placement, retries and shares. Nothing here uses Ray, SQLite, a clock or randomness."""

@@ -6,7 +6,7 @@ lacks an entry which was committed ten seconds ago lags by at least ten seconds,
 
 from __future__ import annotations
 
-from raylite.policies.limits import MAX_COMMIT_HISTORY_SAMPLES
+from raylite.protocol.limits import MAX_COMMIT_HISTORY_SAMPLES
 
 _LAG_ROUNDING_STEPS_PER_DECADE = (1, 2, 5)
 

@@ -7,8 +7,8 @@ from typing import Protocol
 
 import msgspec
 
-from raylite.policies.limits import ROUTING_LAG_MS, ROUTING_LATENCY_TIE_MS
-from raylite.policies.regions import Regions
+from raylite.protocol.limits import ROUTING_LAG_MS, ROUTING_LATENCY_TIE_MS
+from raylite.protocol.regions import Regions
 
 
 class Candidate(msgspec.Struct, frozen=True):

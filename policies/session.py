@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import BookmarkError
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import BookmarkError
 
 FIRST_UNCONSTRAINED = "first-unconstrained"
 FIRST_PRIMARY = "first-primary"

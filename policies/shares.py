@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Final, Self
 
-from raylite.policies.errors import LimitExceeded, Overloaded
+from raylite.protocol.errors import LimitExceeded, Overloaded
 
 _ROUNDING_TOLERANCE_SECONDS: Final = 1e-6
 """A bound on the floating-point error of adding a short interval to a large clock value."""

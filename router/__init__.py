@@ -1,1 +1,1 @@
-"""Everything that runs in a client's process: the Python API, the command line, the HTTP API and the integrations."""
+"""Sends one query to the right primary or replica, directly or through a gateway, and retries it safely."""

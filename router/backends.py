@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
     from typing import Any
 
-    from raylite.actors.ports.client import LocalBackend, RayBackend, ReplicaFileReader
-    from raylite.policies.config import Config
+    from raylite.protocol.config import Config
+    from raylite.runtime.ports.client import LocalBackend, RayBackend, ReplicaFileReader
 
 _IN_PROCESS_READER_MODULE: Final = "raylite.actors.replica.in_process"
 

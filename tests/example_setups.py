@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from tests.doc_examples import CONTINUED_IN_THE_REFERENCE, GUIDES, MANUAL, ROOT, Example, examples, needs_ray
 from tests.services.test_docstring_examples import EXAMPLE, NEED_RAY
-from tests.unit.router.cli.commands.test_help import COMMANDS
+from tests.unit.cli.commands.test_help import COMMANDS
 
 import raylite
 

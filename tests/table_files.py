@@ -4,11 +4,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from raylite.policies.features.table_load import RowChunk
-from raylite.router.features.files.tables.batches import RowEncoder
-from raylite.router.features.files.tables.options import TableLoadOptions
-from raylite.router.features.files.tables.sources import TableSourceReader
-from raylite.router.features.files.tables.target import TargetTable
+from raylite.files.tables.batches import RowEncoder
+from raylite.files.tables.options import TableLoadOptions
+from raylite.files.tables.sources import TableSourceReader
+from raylite.files.tables.target import TargetTable
+from raylite.protocol.features.table_load import RowChunk
 
 
 class Table(NamedTuple):

@@ -1,1 +1,1 @@
-"""Runs raylite on a Ray cluster: starts its actors, and implements `actors.ports` with Ray's actors, nodes and GCS."""
+"""Runs raylite on a Ray cluster: starts its actors, and implements `runtime.ports` with Ray's actors, nodes and GCS."""

@@ -13,11 +13,11 @@ import ray as _ray
 
 from raylite.actors.cluster import handle_cache, head, nodes, ray_actors
 from raylite.actors.cluster.head import run_head_request
-from raylite.actors.platform import log
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.ports.rpc import ActorMethodCaller
-from raylite.policies import limits
-from raylite.policies.system import ROUTING_ACTOR_NAME
+from raylite.protocol import limits
+from raylite.protocol.system import ROUTING_ACTOR_NAME
+from raylite.runtime.platform import log
+from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.rpc import ActorMethodCaller
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 

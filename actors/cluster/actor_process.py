@@ -14,12 +14,12 @@ from ray.exceptions import RayError
 
 from raylite.actors.cluster import head_status, nodes, ray_private, restart_history
 from raylite.actors.cluster.restarter import Restarter
-from raylite.actors.platform import log, machine, progress
-from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.registry.supervision import restarts
-from raylite.policies import limits
-from raylite.policies.restarts import RestartCause, restart_cause_of_ray_death
-from raylite.policies.system import ROUTING_ACTOR_NAME
+from raylite.protocol import limits
+from raylite.protocol.restarts import RestartCause, restart_cause_of_ray_death
+from raylite.protocol.system import ROUTING_ACTOR_NAME
+from raylite.runtime.platform import log, machine, progress
+from raylite.runtime.platform.paths import node_data_directory
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 

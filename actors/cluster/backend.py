@@ -10,13 +10,13 @@ from typing import Final
 
 from raylite.actors.cluster import drain_requests, nodes, ray_actors, ray_calls, ray_private, system
 from raylite.actors.cluster.head import run_head_request
-from raylite.actors.ports.client import SystemStartOptions
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.policies import limits
 from raylite.policies.placement.draining import NodeIdentifiers
 from raylite.policies.placement.node_report import NodeReport
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.system import Settings
+from raylite.runtime.ports.client import SystemStartOptions
 
 
 class RayConnection:

@@ -7,8 +7,8 @@ from functools import partial
 from raylite.actors.cluster import nodes, survey
 from raylite.actors.cold import encryption, marker, probe
 from raylite.actors.cold.folder_store import open_store
-from raylite.policies import limits
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.system import Settings
 
 
 def find_cold_storage_problems(settings: Settings) -> list[str]:

@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Any, Final
 
-from raylite.policies.errors import NotAllowed, UnsupportedVersion
-from raylite.policies.versions import PROTOCOL, RELEASE
+from raylite.protocol.errors import NotAllowed, UnsupportedVersion
+from raylite.protocol.versions import PROTOCOL, RELEASE
 
 _VERSION_STRING_TEMPLATE: Final = "raylite {} (protocol {})"
 RAYLITE_VERSION_STRING: Final = _VERSION_STRING_TEMPLATE.format(RELEASE, PROTOCOL)
@@ -55,7 +55,7 @@ def make_version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
     def run(expected: str, work: bytes) -> tuple[str, object]:
         importlib.import_module("raylite")
         try:
-            versions = importlib.import_module("raylite.policies.versions")
+            versions = importlib.import_module("raylite.policies.versions")  # every release knows this name
         except ModuleNotFoundError:
             return RELEASE_WITHOUT_VERSION_CHECK, None
         found = _VERSION_STRING_TEMPLATE.format(versions.RELEASE, versions.PROTOCOL)

@@ -22,14 +22,14 @@ from raylite.actors.cluster import nodes, ray_actors, ray_calls, system
 from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.host.host import Host
-from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
 from raylite.actors.primary.primary import Primary
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Error, Unreachable, UnsupportedVersion
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Error, Unreachable, UnsupportedVersion
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.runtime.ports.listing import list_databases
+from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
 
 CLUSTER_JOIN_TIMEOUT_SECONDS: Final = 30
 PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS: Final = limits.COLD_FLUSH_TIMEOUT_SECONDS + 5

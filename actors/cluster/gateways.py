@@ -15,9 +15,9 @@ from raylite.actors.cluster.ray_actors import (
     options_pinned_to_node,
 )
 from raylite.actors.cluster.ray_calls import call
-from raylite.policies import limits
-from raylite.policies.errors import Unreachable
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.system import Settings
 
 _ACTOR_NAME_PREFIX: Final = "gateway"
 

@@ -17,10 +17,10 @@ from typing import Any, Final, TypeVar
 import ray as _ray
 from ray.exceptions import RayError
 
-from raylite.actors.platform.executor import run_in_daemon_thread
-from raylite.policies import limits
-from raylite.policies.errors import Unreachable
-from raylite.policies.system import RAY_NAMESPACE
+from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.system import RAY_NAMESPACE
+from raylite.runtime.platform.executor import run_in_daemon_thread
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 

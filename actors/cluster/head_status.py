@@ -6,7 +6,7 @@ import os
 from typing import Final
 
 from raylite.actors.cluster import nodes, ray_private
-from raylite.policies.head import (
+from raylite.protocol.head import (
     DEFAULT_GCS_RECONNECT_SECONDS,
     HeadStatus,
     build_head_node_status,

@@ -21,7 +21,7 @@ from typing import Any, Final
 import ray as _ray
 
 from raylite.actors.cluster import nodes, ray_private
-from raylite.policies.system import Node
+from raylite.protocol.system import Node
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 

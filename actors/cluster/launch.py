@@ -26,25 +26,18 @@ from raylite.actors.cluster.ray_actors import (
 )
 from raylite.actors.cluster.scheduling import actor_placement_options
 from raylite.actors.cluster.survey import scan_disks_and_start_followers
-from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
-from raylite.actors.ports.rpc import (
-    ActorMethodCaller,
-    is_actor_not_running_error,
-    make_actor_proxy,
-    route_calls_through_host,
-)
 from raylite.actors.startup.configs import (
     registry_primary_config,
     relative_follower_directory,
     replica_config,
 )
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
-from raylite.policies.quorum import Members
-from raylite.policies.system import (
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
+from raylite.protocol.quorum import Members
+from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
     FollowerLocation,
@@ -54,6 +47,13 @@ from raylite.policies.system import (
     Settings,
     primary_actor_name,
     replica_actor_name,
+)
+from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
+from raylite.runtime.ports.rpc import (
+    ActorMethodCaller,
+    is_actor_not_running_error,
+    make_actor_proxy,
+    route_calls_through_host,
 )
 
 ActorT = TypeVar("ActorT")

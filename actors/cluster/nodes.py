@@ -23,14 +23,12 @@ from raylite.actors.cluster import (
     ray_node,
     ray_private,
 )
-from raylite.actors.platform.paths import node_data_directory
-from raylite.actors.ports.cluster import ActorProcessState
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.policies import limits
-from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.policies.placement.node_report import NodeReport, build_node_report
-from raylite.policies.quorum import Members
-from raylite.policies.system import (
+from raylite.protocol import limits
+from raylite.protocol.errors import Corrupt, Error, Unreachable, UnsupportedVersion
+from raylite.protocol.quorum import Members
+from raylite.protocol.system import (
     RAY_NAMESPACE,
     REGION_OF_UNLABELLED_NODES,
     STORAGE_NODE_LABEL,
@@ -40,6 +38,8 @@ from raylite.policies.system import (
     RegistryStartArguments,
     SystemRecord,
 )
+from raylite.runtime.platform.paths import node_data_directory
+from raylite.runtime.ports.cluster import ActorProcessState
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 REGION_LABEL = "ray.io/availability-region"

@@ -15,7 +15,7 @@ from raylite.actors.startup.machine_check import (
     check_ports_and_detect_network_disk,
     warn_of_network_disk,
 )
-from raylite.policies.system import Node, Settings
+from raylite.protocol.system import Node, Settings
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 

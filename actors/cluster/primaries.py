@@ -8,17 +8,17 @@ from functools import partial
 from typing import Any
 
 from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
-from raylite.actors.ports.rpc import (
+from raylite.actors.primary.primary import Primary
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.system import primary_actor_name
+from raylite.runtime.ports.rpc import (
     ActorMethodCaller,
     is_actor_not_running_error,
     make_actor_proxy,
     route_calls_through_host,
 )
-from raylite.actors.primary.primary import Primary
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Unreachable
-from raylite.policies.system import primary_actor_name
 
 
 async def for_each_primary(

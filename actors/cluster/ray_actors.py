@@ -20,13 +20,13 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raylite.actors.cluster import actor_process, handle_cache, restarter
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.restarter import ActorStartRecipe
-from raylite.actors.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
-from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
-from raylite.policies import limits
-from raylite.policies.errors import Error, NoReply, Unreachable
-from raylite.policies.limits import SPARE_WORKER_REQUEST_INTERVAL_SECONDS
-from raylite.policies.metrics import METRIC_INFO_BY_NAME
-from raylite.policies.system import RAY_NAMESPACE, ROUTING_ACTOR_NAME
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NoReply, Unreachable
+from raylite.protocol.limits import SPARE_WORKER_REQUEST_INTERVAL_SECONDS
+from raylite.protocol.metrics import METRIC_INFO_BY_NAME
+from raylite.protocol.system import RAY_NAMESPACE, ROUTING_ACTOR_NAME
+from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
+from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 

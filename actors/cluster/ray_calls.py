@@ -14,16 +14,16 @@ from raylite.actors.cluster import handle_cache, head, launch, nodes, restart_hi
 from raylite.actors.cluster.actor_environment import make_ray_peer_client
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.ray_actors import to_raylite_error
-from raylite.actors.core import messages as m
-from raylite.actors.platform.executor import DaemonThreadPoolExecutor, run_in_daemon_thread
-from raylite.actors.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
 from raylite.actors.registry.supervision import restarts
-from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
-from raylite.policies import limits
-from raylite.policies.errors import Unreachable
-from raylite.policies.quorum import Member
-from raylite.policies.system import RAY_NAMESPACE, REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
-from raylite.policies.versions import PROTOCOL
+from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.quorum import Member
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import RAY_NAMESPACE, REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.protocol.versions import PROTOCOL
+from raylite.runtime.platform.executor import DaemonThreadPoolExecutor, run_in_daemon_thread
+from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
+from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 

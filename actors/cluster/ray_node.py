@@ -13,8 +13,8 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from raylite.actors.cluster import ray_private
-from raylite.actors.platform import machine
-from raylite.policies.errors import ParameterError
+from raylite.protocol.errors import ParameterError
+from raylite.runtime.platform import machine
 
 LOOPBACK_IP = "127.0.0.1"
 NODE_IP_ENV_VAR = "RAYLITE_NODE_IP"

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any, Final
 from uuid import UUID
 
-from raylite.policies import limits
-from raylite.policies.errors import UnsupportedVersion
-from raylite.policies.system import RAY_NAMESPACE
+from raylite.protocol import limits
+from raylite.protocol.errors import UnsupportedVersion
+from raylite.protocol.system import RAY_NAMESPACE
 
 _GCS_KV_NAMESPACE: Final = RAY_NAMESPACE.encode()
 _FIXED_REMOTE_FUNCTION_UUID: Final = UUID(int=0)

@@ -16,11 +16,11 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.recovery import plan_recovery, upload_epoch_start_entry
 from raylite.actors.cold.snapshot import SnapshotUpload
-from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Corrupt, NotAllowed
-from raylite.policies.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Corrupt, NotAllowed
+from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
+from raylite.runtime.platform.machine import boottime, token_hex
 
 
 def begin_recovery_from_cold_storage(

@@ -10,8 +10,8 @@ import msgspec
 from ray.exceptions import RayError
 
 from raylite.actors.cluster import ray_private
-from raylite.actors.platform.executor import DaemonThreadPoolExecutor
-from raylite.policies.restarts import Restart, add_restart_to_history, recent_restarts
+from raylite.protocol.restarts import Restart, add_restart_to_history, recent_restarts
+from raylite.runtime.platform.executor import DaemonThreadPoolExecutor
 
 _HISTORY_GCS_KEY: Final = b"restarts"
 _HISTORY_DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])

@@ -23,10 +23,10 @@ import ray as _ray
 from ray.exceptions import ActorAlreadyExistsError, RayError
 
 from raylite.actors.cluster import job_environment, ray_private
-from raylite.actors.platform import log, machine
 from raylite.policies.backoff import Backoff
-from raylite.policies.restarts import RestartCause, restart_cause_of_ray_death
-from raylite.policies.system import RAY_NAMESPACE
+from raylite.protocol.restarts import RestartCause, restart_cause_of_ray_death
+from raylite.protocol.system import RAY_NAMESPACE
+from raylite.runtime.platform import log, machine
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 

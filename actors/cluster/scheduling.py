@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from raylite.actors.cluster import nodes
-from raylite.policies.errors import Unreachable
 from raylite.policies.placement.storage_nodes import node_preference_tiers, nodes_for_non_follower_actors
-from raylite.policies.system import STORAGE_NODE_LABEL, FollowerLocation, Node, NodeSuitability
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.system import STORAGE_NODE_LABEL, FollowerLocation, Node, NodeSuitability
 
 
 def actor_placement_options(

@@ -13,10 +13,7 @@ import msgspec
 
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.scheduling import no_usable_node_error
-from raylite.actors.ports.cluster import DiskScanResult
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
-from raylite.policies.errors import Corrupt, UnsupportedVersion
-from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.followers import assign_follower_actors_to_nodes
 from raylite.policies.placement.storage_nodes import (
     DEFAULT_FOLLOWER_NODE_COUNT_TARGET,
@@ -28,7 +25,9 @@ from raylite.policies.placement.storage_nodes import (
     nodes_for_new_followers,
     recompute_follower_node_count_target,
 )
-from raylite.policies.system import (
+from raylite.protocol.errors import Corrupt, UnsupportedVersion
+from raylite.protocol.limits import FOLLOWERS
+from raylite.protocol.system import (
     STORAGE_NODE_LABEL,
     FollowerLocation,
     FollowerNodeCountTarget,
@@ -38,6 +37,7 @@ from raylite.policies.system import (
     follower_actor_name,
     parse_follower_number,
 )
+from raylite.runtime.ports.cluster import DiskScanResult
 
 DirectoryContentsByNode = Mapping[str, DirectoryContents]
 """The contents of each node's data directory, by node id. Nodes that could not be scanned are missing."""

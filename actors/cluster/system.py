@@ -29,20 +29,18 @@ from raylite.actors.cluster import (
     uv_run,
 )
 from raylite.actors.cold.recovery import log_start_after_recovery
-from raylite.actors.core import messages as m
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
-from raylite.actors.stream.handshake import derive_auth_key
-from raylite.policies import limits
-from raylite.policies.config import config_with_overrides, lease_seconds_above_default
-from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
-from raylite.policies.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
 from raylite.policies.placement.followers import choose_followers
-from raylite.policies.quorum import Member, Members, majority
-from raylite.policies.rebuilt import RecoveryReport
-from raylite.policies.regions import Regions
-from raylite.policies.system import (
+from raylite.protocol import limits
+from raylite.protocol.config import config_with_overrides, lease_seconds_above_default
+from raylite.protocol.errors import NotAllowed, Unreachable, UnsupportedVersion
+from raylite.protocol.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
+from raylite.protocol.quorum import Member, Members, majority
+from raylite.protocol.rebuilt import RecoveryReport
+from raylite.protocol.regions import Regions
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
     FollowerLocation,
@@ -51,7 +49,9 @@ from raylite.policies.system import (
     Settings,
     SystemRecord,
 )
-from raylite.policies.versions import PROTOCOL
+from raylite.protocol.versions import PROTOCOL
+from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
+from raylite.runtime.stream.handshake import derive_auth_key
 
 RAY_OBJECT_STORE_BYTES = 80_000_000
 _CHECK_NODES_ADVICE = "Check that every node is running and can write to its data directory, then try again."

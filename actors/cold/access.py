@@ -11,10 +11,10 @@ from typing import Final, TypeVar
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.connections import STORE_OWNERSHIP_CHECK_TTL_SECONDS, connect_for_database
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.actors.platform import machine
-from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
-from raylite.policies.jurisdictions import id_suffix_of
-from raylite.policies.system import Settings
+from raylite.protocol.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
+from raylite.protocol.jurisdictions import id_suffix_of
+from raylite.protocol.system import Settings
+from raylite.runtime.platform import machine
 
 ResultT = TypeVar("ResultT")
 _MAX_QUEUED_ARCHIVE_JOBS: Final = 4096

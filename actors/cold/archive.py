@@ -20,9 +20,9 @@ from raylite.actors.cold.segment import LogChunkIndexRecord, SegmentIndex, encod
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import EmptyDatabasePageSource, PageSource, SnapshotUpload, write_snapshot
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import BookmarkError, Corrupt
-from raylite.policies.limits import LOG_SEGMENTS_BEFORE_SNAPSHOT, MIN_LOG_BYTES_BEFORE_SNAPSHOT
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt
+from raylite.protocol.limits import LOG_SEGMENTS_BEFORE_SNAPSHOT, MIN_LOG_BYTES_BEFORE_SNAPSHOT
 
 
 class RestorePoint(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from raylite.policies.errors import ParameterError
+from raylite.protocol.errors import ParameterError
 
 _AWS_CONFIG_FILES: Final = {
     "AWS_CONFIG_FILE": "~/.aws/config",

@@ -14,7 +14,7 @@ from raylite.actors.cold.restore import map_with_read_ahead, restore
 from raylite.actors.cold.store import ObjectInfo, Store, copy_object
 from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.storage.files import RealFileSystem
-from raylite.policies.errors import Corrupt, NotAllowed
+from raylite.protocol.errors import Corrupt, NotAllowed
 
 CopyProgressCallback = Callable[[int, int], None]
 """A callback that receives the number of bytes copied so far, and the total."""

@@ -11,7 +11,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from raylite.policies.errors import ParameterError
+from raylite.protocol.errors import ParameterError
 
 OPTIONS_BY_SCHEME: Final = {
     "s3": ("endpoint", "profile", "region"),

@@ -10,15 +10,15 @@ from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.connections import connect_for_database
 from raylite.actors.cold.restore import read_log, restore
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.platform import operations
-from raylite.actors.platform.machine import boottime
 from raylite.actors.storage.files import RealFileSystem, require_free_space
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_CATCH_UP_FINAL_ROUND_SECONDS, MIN_LOG_BYTES_BEFORE_SNAPSHOT
-from raylite.policies.system import Settings
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, Unreachable
+from raylite.protocol.limits import COLD_CATCH_UP_FINAL_ROUND_SECONDS, MIN_LOG_BYTES_BEFORE_SNAPSHOT
+from raylite.protocol.system import Settings
+from raylite.runtime.platform import operations
+from raylite.runtime.platform.machine import boottime
 
 
 def open_archive(settings: Settings, database_id: str) -> Archive:

@@ -18,8 +18,8 @@ import msgspec
 
 from raylite.actors.cold.names import LogPositionSortKey, SegmentName
 from raylite.actors.cold.segment import SegmentIndex
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt
 
 SegmentIndexReader = Callable[[SegmentName], SegmentIndex]
 _MAX_CACHED_DIGESTS_PER_SEGMENT: Final = 64

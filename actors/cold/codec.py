@@ -13,8 +13,8 @@ from typing import Final, TypeVar
 import msgspec
 import zstandard
 
-from raylite.policies.errors import Corrupt
-from raylite.policies.versions import check_stored_format_version
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.versions import check_stored_format_version
 
 EnvelopeBodyT = TypeVar("EnvelopeBodyT")
 

@@ -11,9 +11,9 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.object_store import StoreWithTimeouts
 from raylite.actors.cold.store import Store
-from raylite.actors.platform.machine import boottime
-from raylite.policies.errors import Error
-from raylite.policies.system import Settings
+from raylite.protocol.errors import Error
+from raylite.protocol.system import Settings
+from raylite.runtime.platform.machine import boottime
 
 STORE_OWNERSHIP_CHECK_TTL_SECONDS: Final = 5.0
 """How long a check of which system owns a store is cached, so that databases that start together check only once."""

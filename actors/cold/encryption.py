@@ -14,7 +14,7 @@ import msgspec
 from raylite.actors.cold import keys, names
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.policies.errors import Corrupt, NotAllowed
+from raylite.protocol.errors import Corrupt, NotAllowed
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM

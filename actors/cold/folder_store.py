@@ -28,10 +28,10 @@ from raylite.actors.cold.object_store import (
     translate_error,
 )
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import token_hex, wall_seconds
-from raylite.policies.errors import ParameterError, Unreachable
-from raylite.policies.limits import COLD_TEMP_FILE_EXPIRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS
+from raylite.protocol.errors import ParameterError, Unreachable
+from raylite.protocol.limits import COLD_TEMP_FILE_EXPIRY_SECONDS, OBJECT_STORE_TIMEOUT_SECONDS
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import token_hex, wall_seconds
 
 ResultT = TypeVar("ResultT")
 

@@ -24,9 +24,9 @@ from raylite.actors.cold.manifest import (
     write_manifest,
 )
 from raylite.actors.cold.store import fetch_object
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark, extend_log_digest
-from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark, extend_log_digest
+from raylite.protocol.errors import BookmarkError, Corrupt, Unreachable
+from raylite.protocol.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
 _RETENTION_PIN_MAGIC: Final = b"RLCP"
 

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Final
 from raylite.actors.cold import names
 from raylite.actors.cold.restore import map_with_read_ahead
 from raylite.actors.cold.store import Store, copy_object
-from raylite.actors.platform import machine
-from raylite.policies.errors import Corrupt, NotAllowed, Unreachable
+from raylite.protocol.errors import Corrupt, NotAllowed, Unreachable
+from raylite.runtime.platform import machine
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM

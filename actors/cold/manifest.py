@@ -22,9 +22,9 @@ from raylite.actors.cold.names import (
 )
 from raylite.actors.cold.store import Store, fetch_object
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt, ParameterError
-from raylite.policies.quorum import Members
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt, ParameterError
+from raylite.protocol.quorum import Members
 
 MAGIC: Final = b"RLCM"
 

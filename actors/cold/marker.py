@@ -19,8 +19,8 @@ import msgspec
 
 from raylite.actors.cold.codec import decode_single_envelope, encode_envelope, envelope_version
 from raylite.actors.cold.store import Store
-from raylite.policies.errors import ForeignDirectory, NotAllowed, StorageFull, Unreachable
-from raylite.policies.versions import DATA_FORMAT_VERSION
+from raylite.protocol.errors import ForeignDirectory, NotAllowed, StorageFull, Unreachable
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 FIRST_OWNER_MARKER_NAME: Final = "system"
 SUCCESSOR_OWNER_MARKERS_FOLDER: Final = "successors"

@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, ParameterError
 
 LogPositionSortKey = tuple[int, int, bool]
 """A sort key for log positions: the epoch, the sequence number, and whether the entry is complete at the position."""

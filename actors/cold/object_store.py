@@ -28,16 +28,16 @@ from raylite.actors.cold import aws_profile
 from raylite.actors.cold.bucket_url import OPTIONS_BY_SCHEME, BucketUrl
 from raylite.actors.cold.names import PROBES_FOLDER
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.actors.platform.executor import DaemonThreadPoolExecutor
-from raylite.actors.platform.machine import describe_exception, token_hex
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
-from raylite.policies.limits import (
+from raylite.protocol.errors import Error, NotAllowed, ParameterError, StorageFull, Unreachable
+from raylite.protocol.limits import (
     COLD_TEMP_FILE_EXPIRY_SECONDS,
     OBJECT_PUT_CONFLICT_MAX_ATTEMPTS,
     OBJECT_PUT_CONFLICT_RETRY_SECONDS,
     OBJECT_STORE_TIMEOUT_SECONDS,
 )
+from raylite.runtime.platform.executor import DaemonThreadPoolExecutor
+from raylite.runtime.platform.machine import describe_exception, token_hex
 
 if TYPE_CHECKING:  # obstore defines these names only for type checkers
     from obstore.store import ClientConfig, RetryConfig
@@ -45,8 +45,8 @@ if TYPE_CHECKING:  # obstore defines these names only for type checkers
 import threading
 from typing import Generic
 
-from raylite.actors.platform import machine
-from raylite.policies.limits import MAX_HUNG_OBJECT_STORE_CALLS
+from raylite.protocol.limits import MAX_HUNG_OBJECT_STORE_CALLS
+from raylite.runtime.platform import machine
 
 ResultT = TypeVar("ResultT")
 

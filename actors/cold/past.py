@@ -13,18 +13,18 @@ from typing import Final
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.restore import restore
-from raylite.actors.platform import operations
-from raylite.actors.platform.machine import token_hex
 from raylite.actors.sqlite.connection import heap_limit_bytes
 from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import FileSystem, RealFileSystem, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import BookmarkError, Corrupt, StorageFull
-from raylite.policies.limits import COLD_CACHE_BYTES, COLD_TEMP_FILE_EXPIRY_SECONDS
-from raylite.policies.status import Verified
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import BookmarkError, Corrupt, StorageFull
+from raylite.protocol.limits import COLD_CACHE_BYTES, COLD_TEMP_FILE_EXPIRY_SECONDS
+from raylite.protocol.status import Verified
+from raylite.runtime.platform import operations
+from raylite.runtime.platform.machine import token_hex
 
 _CACHED_FILE_SUFFIX: Final = ".database"
 _PARTIAL_FILE_SUFFIX: Final = ".making"

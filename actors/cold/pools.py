@@ -12,8 +12,8 @@ import contextlib
 from collections.abc import AsyncGenerator
 from typing import Final
 
-from raylite.actors.platform import machine
-from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
 
 _UPLOAD_EXECUTOR: Final = DaemonThreadPoolExecutor(16, "cold-upload")
 _RESTORE_EXECUTOR: Final = DaemonThreadPoolExecutor(8, "cold-restore")

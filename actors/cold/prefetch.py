@@ -10,7 +10,7 @@ from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
 from raylite.actors.cold.catch_up import catch_up
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.policies.system import Settings
+from raylite.protocol.system import Settings
 
 
 async def prefetch(settings: Settings, database_id: str, path: Path) -> None:

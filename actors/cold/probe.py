@@ -7,8 +7,8 @@ from contextlib import contextmanager, suppress
 
 from raylite.actors.cold import names
 from raylite.actors.cold.store import Store
-from raylite.actors.platform.machine import token_hex
-from raylite.policies.errors import NotAllowed, StorageFull
+from raylite.protocol.errors import NotAllowed, StorageFull
+from raylite.runtime.platform.machine import token_hex
 
 
 def check_conditional_writes(store: Store) -> None:

@@ -22,12 +22,12 @@ from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.history import LogHistory
-from raylite.actors.core.log_base import LogBase
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt
-from raylite.policies.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
-from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import RecoveryPoint
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
+from raylite.protocol.quorum import Members
+from raylite.protocol.rebuilt import RecoveryPoint
+from raylite.protocol.replication.log_base import LogBase
 
 
 class RecoveryStagingStore:

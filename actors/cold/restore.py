@@ -20,7 +20,15 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import BackgroundCall
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import read_snapshot_chunk
-from raylite.actors.core.chunk import (
+from raylite.actors.core.idempotency import IdempotencyKeys
+from raylite.actors.storage.files import FileSystem, require_free_space, translate_disk_full
+from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.policies.backoff import Backoff
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, Unreachable
+from raylite.protocol.limits import RESTORE_PREFETCH_OBJECTS
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.chunk import (
     Chunk,
     consecutive_page_runs,
     decode_header,
@@ -28,16 +36,8 @@ from raylite.actors.core.chunk import (
     encoded_idempotency_records,
     parse_chunk_metadata,
 )
-from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.core.log_base import record_epoch_start
-from raylite.actors.platform import machine, operations
-from raylite.actors.storage.files import FileSystem, require_free_space, translate_disk_full
-from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.backoff import Backoff
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import RESTORE_PREFETCH_OBJECTS
-from raylite.policies.quorum import Members
+from raylite.protocol.replication.log_base import record_epoch_start
+from raylite.runtime.platform import machine, operations
 
 _SQLITE_MAGIC: Final = b"SQLite format 3\0"
 _MAX_DOWNLOAD_RETRIES: Final = 5

@@ -24,8 +24,8 @@ from raylite.actors.cold.manifest import Manifest, read_manifest
 from raylite.actors.cold.names import LogPositionSortKey, SegmentName, SnapshotName
 from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.policies.errors import Corrupt, ParameterError
-from raylite.policies.limits import (
+from raylite.protocol.errors import Corrupt, ParameterError
+from raylite.protocol.limits import (
     COLD_RETENTION_SECONDS,
     MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,

@@ -18,13 +18,13 @@ from raylite.actors.cold.segment import page_runs
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.cold.store import Store
-from raylite.actors.core.chunk import decode_pages
-from raylite.actors.platform import operations
 from raylite.actors.storage.files import FileSystem, require_free_space, translate_disk_full
 from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.replication.chunk import decode_pages
+from raylite.runtime.platform import operations
 
 _Page = tuple[int, bytes | memoryview]
 _IndexedChunk = tuple[LogRangeInSegment, Sequence[tuple[int, int]], int]

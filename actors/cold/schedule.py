@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raylite.actors.platform import machine
+from raylite.runtime.platform import machine
 
 _MAX_OVERDUE_WORK_JITTER_SECONDS: Final = 30.0
 """The range of the random delay before overdue background work, so that databases that open together spread it out."""

@@ -23,15 +23,15 @@ from raylite.actors.cold.codec import (
     encode_envelope,
 )
 from raylite.actors.cold.names import SegmentName, is_valid_database_id
-from raylite.actors.core.chunk import (
+from raylite.protocol.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.limits import COLD_COMPRESSION_BLOCK_BYTES, MAX_COLD_OBJECT_BYTES
+from raylite.protocol.replication.chunk import (
     check_chunk_format_version,
     decode_header,
     decode_page_numbers,
     parse_chunk_metadata,
 )
-from raylite.policies.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt
-from raylite.policies.limits import COLD_COMPRESSION_BLOCK_BYTES, MAX_COLD_OBJECT_BYTES
 
 MAGIC: Final = b"RLCS"
 TRAILER_BYTES: Final = CHECKSUM_BYTES

@@ -11,8 +11,8 @@ from raylite.actors.cold.codec import envelope_size
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import MAGIC, SegmentIndex, decode_index, decode_log_chunks, decode_segment
 from raylite.actors.cold.store import Store, fetch_object, fetch_range
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt
 
 _INITIAL_SEGMENT_READ_BYTES: Final = 64 << 10
 _MAX_CACHED_SEGMENTS: Final = 16

@@ -21,15 +21,15 @@ from raylite.actors.cold.codec import CHECKSUM_BYTES, checksum, compress, decomp
 from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, SnapshotState, write_manifest
 from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName
 from raylite.actors.cold.store import Store, fetch_range
-from raylite.actors.platform import machine
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Corrupt, Unreachable
-from raylite.policies.limits import (
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Corrupt, Unreachable
+from raylite.protocol.limits import (
     COLD_SNAPSHOT_CHUNK_BYTES,
     COLD_SNAPSHOT_TIMEOUT_SECONDS,
     MAX_COLD_OBJECT_BYTES,
 )
+from raylite.runtime.platform import machine
 
 _CHUNK_HEADER_STRUCT: Final = struct.Struct(f">4sBxxxI{CHECKSUM_BYTES}s")
 _CHUNK_MAGIC: Final = b"RLCC"

@@ -10,8 +10,8 @@ from typing import Protocol
 
 import msgspec
 
-from raylite.policies.errors import Corrupt
-from raylite.policies.limits import MAX_COLD_OBJECT_BYTES
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.limits import MAX_COLD_OBJECT_BYTES
 
 
 class ObjectInfo(msgspec.Struct, frozen=True, order=True, gc=False):

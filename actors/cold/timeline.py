@@ -9,9 +9,9 @@ import msgspec
 from raylite.actors.cold.archive import Archive, ArchiveState, RestorePoint
 from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder
 from raylite.actors.cold.names import SnapshotName
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, ParameterError
-from raylite.policies.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt, ParameterError
+from raylite.protocol.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS
 
 
 class RestorableRange(msgspec.Struct, frozen=True):

@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 
 from raylite.policies.backoff import Backoff
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Overloaded
-from raylite.policies.limits import (
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Overloaded
+from raylite.protocol.limits import (
     COLD_SEGMENT_BYTES,
     COLD_SEGMENT_SECONDS,
     COLD_STORAGE_FIRST_RETRY_SECONDS,

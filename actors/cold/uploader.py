@@ -21,10 +21,10 @@ from raylite.actors.cold.upload_schedule import (
     UploadSegmentAction,
     UploadState,
 )
-from raylite.actors.core.chunk import decode_header, parse_chunks_metadata
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, Error, Unreachable
-from raylite.policies.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt, Error, Unreachable
+from raylite.protocol.limits import MAX_UPLOAD_ATTEMPTS_WITH_LOG_GAP
+from raylite.protocol.replication.chunk import decode_header, parse_chunks_metadata
 
 ResultT = TypeVar("ResultT")
 _UPLOAD_ERROR_PREFIX = "uploads to cold storage are failing: "

@@ -9,15 +9,15 @@ from collections.abc import Sequence
 
 import msgspec
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.progress import PeerProgress, PeerReplicationState
 from raylite.actors.core.quorum import CommitIndex
 from raylite.actors.core.sending import AppendSender, SendAppend
 from raylite.actors.core.window import RecentLogChunkWindow
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.quorum import Member
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.quorum import Member
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import Chunk
+from raylite.protocol.replication.log_base import LogBase
 
 
 class FetchChunksFromFollower(msgspec.Struct, frozen=True):

@@ -7,7 +7,11 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from raylite.actors.core.chunk import (
+from raylite.protocol.bookmark import Bookmark, extend_log_digest
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS, MAX_LOG_CHUNK_BYTES
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.chunk import (
     CHUNK_FORMAT_VERSION,
     Chunk,
     ChunkHeader,
@@ -16,10 +20,6 @@ from raylite.actors.core.chunk import (
     encode,
     encode_members,
 )
-from raylite.policies.bookmark import Bookmark, extend_log_digest
-from raylite.policies.errors import Corrupt
-from raylite.policies.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS, MAX_LOG_CHUNK_BYTES
-from raylite.policies.quorum import Members
 
 
 class WalChunk(msgspec.Struct, frozen=True):

@@ -11,8 +11,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, check_chunks_end_at_position, parse_chunks_metadata
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
@@ -22,9 +20,11 @@ from raylite.actors.core.log_effects import (
     StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import JournalRecordLocation, LogIndex
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import Corrupt
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import Chunk, check_chunks_end_at_position, parse_chunks_metadata
 
 
 class SendReply(msgspec.Struct, frozen=True):

@@ -16,9 +16,9 @@ import msgspec
 
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import (
     Error,
     NoQuorum,
     NotPrimary,
@@ -27,7 +27,7 @@ from raylite.policies.errors import (
     StorageFull,
     Unavailable,
 )
-from raylite.policies.quorum import majority
+from raylite.protocol.quorum import majority
 
 WaiterT = TypeVar("WaiterT")
 

@@ -6,10 +6,10 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable
 
-from raylite.actors.core.log_base import record_epoch_start
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import BookmarkError
-from raylite.policies.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY, MAX_KEPT_LOG_DIGESTS
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import BookmarkError
+from raylite.protocol.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY, MAX_KEPT_LOG_DIGESTS
+from raylite.protocol.replication.log_base import record_epoch_start
 
 _ESTIMATED_BYTES_PER_TABLE_ITEM = 180
 """The approximate bytes of memory that `LogHistory` uses for each digest or epoch that it keeps."""

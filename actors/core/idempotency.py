@@ -12,9 +12,9 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies import limits
-from raylite.policies.errors import Corrupt
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
+from raylite.protocol import limits
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES
 
 _MEMORY_OVERHEAD_BYTES_PER_KEY: Final = 220
 """The approximate memory overhead, in Python objects and a dictionary slot, of one idempotency key and its result."""

@@ -15,22 +15,22 @@ from collections.abc import Sequence
 
 import msgspec
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import (
     FetchChunksFromFollower,
     ForwardChunksToLaggingPeer,
     PeerCatchUp,
     SendResetLogBase,
 )
-from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.progress import PeerProgress, PeerReplicationState, follower_peer_id
 from raylite.actors.core.quorum import CommitIndex, Voters
 from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, AppendSender, ReplicationFlowLimits, SendAppend
 from raylite.actors.core.takeover import LogChosenAtTakeover
 from raylite.actors.core.window import RecentLogChunkWindow
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS
-from raylite.policies.quorum import Member, Members, is_quorum
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.limits import MAX_FOLLOWER_CLOCK_SKEW_SECONDS
+from raylite.protocol.quorum import Member, Members, is_quorum
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import Chunk
 
 
 class ProposeMembers(msgspec.Struct, frozen=True):

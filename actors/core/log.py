@@ -7,9 +7,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     JournalWriteEffect,
     StoreChunk,
@@ -19,9 +16,12 @@ from raylite.actors.core.log_effects import (
     StoreLogTruncation,
 )
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt
-from raylite.policies.quorum import Members
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import Chunk
+from raylite.protocol.replication.log_base import LogBase
 
 
 class UnindexedLogRange(msgspec.Struct, frozen=True):

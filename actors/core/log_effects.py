@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.log_base import LogBase
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.quorum import Members
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.chunk import Chunk
+from raylite.protocol.replication.log_base import LogBase
 
 
 class StoreChunk(msgspec.Struct, frozen=True):

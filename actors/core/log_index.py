@@ -6,11 +6,11 @@ from collections.abc import Iterable
 
 import msgspec
 
-from raylite.actors.core.chunk import Chunk, EntryKind
-from raylite.actors.core.log_base import LogBase, record_epoch_start
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt
-from raylite.policies.quorum import Members
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.chunk import Chunk, EntryKind
+from raylite.protocol.replication.log_base import LogBase, record_epoch_start
 
 
 class JournalRecordLocation(msgspec.Struct, frozen=True, gc=False):

@@ -14,8 +14,8 @@ from raylite.actors.core.progress import PeerProgress, PeerReplicationState
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.actors.core.takeover import LogChosenAtTakeover
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.quorum import Member, Members
 
 LEASE_RENEWAL_MARGIN_SECONDS: Final = 1.2
 """A read renews the leader lease if less than this time is left on it.

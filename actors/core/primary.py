@@ -18,21 +18,21 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import leader as lead
-from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
-from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.gate import QueryGate, ResponseAwaitingCommit, SendQueryResponse
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader, ProposeMembers
 from raylite.actors.core.on_demand import OnDemandHeartbeatLeader
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, ReplicationFlowLimits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import (
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import (
     NotPrimary,
 )
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import Chunk
 
 
 class PrimaryPhase(enum.Enum):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import enum
 from collections import deque
 
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.limits import (
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.limits import (
     LEADER_HEARTBEAT_INTERVAL_SECONDS,
     MAX_FOLLOWER_CLOCK_SKEW_SECONDS,
     PEER_UNRESPONSIVE_SECONDS,
     RETRY_DELAY_SECONDS,
 )
-from raylite.policies.quorum import Member
+from raylite.protocol.quorum import Member
 
 
 class PeerReplicationState(enum.Enum):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from raylite.actors.core.messages import MIN_LEASE_SECONDS
 from raylite.actors.core.progress import PeerProgress, follower_peer_id
 from raylite.actors.core.window import RecentLogChunkWindow
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.quorum import Member, Members, highest_value_reached_by_quorum, is_quorum
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.quorum import Member, Members, highest_value_reached_by_quorum, is_quorum
+from raylite.protocol.replication.messages import MIN_LEASE_SECONDS
 
 
 class Voters:

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 
 import msgspec
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import (
+from raylite.actors.core.history import LogHistory
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import (
     Chunk,
     check_chunks_end_at_position,
     common_prefix_length,
     parse_chunks_metadata,
 )
-from raylite.actors.core.history import LogHistory
-from raylite.policies.bookmark import Bookmark
 
 
 class AppendChunksToWal(msgspec.Struct, frozen=True):

@@ -9,8 +9,8 @@ import msgspec
 from raylite.actors.core.progress import PeerProgress
 from raylite.actors.core.quorum import CommitIndex
 from raylite.actors.core.window import RecentLogChunkWindow
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
 
 
 class SendAppend(msgspec.Struct, frozen=True):

@@ -7,13 +7,13 @@ import math
 
 import msgspec
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.history import LogHistory
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.limits import RETRY_DELAY_SECONDS
-from raylite.policies.quorum import Member, Members, has_quorum_without, is_quorum
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.limits import RETRY_DELAY_SECONDS
+from raylite.protocol.quorum import Member, Members, has_quorum_without, is_quorum
+from raylite.protocol.replication import messages as m
 
 
 class SendPromiseRequest(msgspec.Struct, frozen=True):

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from raylite.actors.core.chunk import Chunk
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.replication.chunk import Chunk
 
 
 class RecentLogChunkWindow:

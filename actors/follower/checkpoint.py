@@ -18,12 +18,12 @@ from typing import Protocol
 import msgspec
 
 from raylite.actors.core.log import StoredLog
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.storage.files import FileSystem, translate_disk_full
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt, StorageFull
-from raylite.policies.quorum import Members
-from raylite.policies.versions import check_stored_format_version
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt, StorageFull
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.log_base import LogBase
+from raylite.protocol.versions import check_stored_format_version
 
 CHECKPOINT_FILE_NAME = "checkpoint"
 _TEMPORARY_FILE_NAME = "checkpoint.new"

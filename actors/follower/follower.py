@@ -13,14 +13,10 @@ from contextlib import suppress
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.prefetch import prefetch
 from raylite.actors.cold.recovery import read_archived_history
-from raylite.actors.core import messages as m
 from raylite.actors.core.history import LogHistory
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.ownership import JournalOwner
-from raylite.actors.platform import log, progress, threads
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import (
     UnusedDirectoryCleaner,
@@ -30,11 +26,8 @@ from raylite.actors.storage.directory import (
 from raylite.actors.storage.files import FileSystem
 from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.mounts import network_file_system_type, network_file_system_warning
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection, DeferredReply
-from raylite.actors.stream.handshake import Endpoint
-from raylite.policies import limits
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.errors import (
     Corrupt,
     Error,
     ForeignDirectory,
@@ -42,9 +35,16 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
-from raylite.policies.jurisdictions import id_suffix_of
-from raylite.policies.status import ActorStatus
-from raylite.policies.system import Settings, primary_or_replica_directory
+from raylite.protocol.jurisdictions import id_suffix_of
+from raylite.protocol.replication import messages as m
+from raylite.protocol.status import ActorStatus
+from raylite.protocol.system import Settings, primary_or_replica_directory
+from raylite.runtime.platform import log, progress, threads
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import ActorEnvironment
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import Connection, DeferredReply
+from raylite.runtime.stream.handshake import Endpoint
 
 _DISK_FULL_ADVICE_TEXT = "Free space on that disk. The follower then resumes automatically"
 _MEMBERSHIP_CHECK_PAUSE_SECONDS = 0.25

@@ -46,12 +46,12 @@ from raylite.actors.follower.recovery import (
     scan_segment,
 )
 from raylite.actors.follower.segment import FIRST_RECORD_OFFSET, SegmentHeader, WritableSegment
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime, describe_exception
 from raylite.actors.storage.files import FileSystem, RealFileSystem
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
-from raylite.policies.limits import DIRECTORY_LOCK_WAIT_SECONDS, FIRST_SEGMENT_BYTES, SEGMENT_BYTES
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt, StorageFailed, StorageFull
+from raylite.protocol.limits import DIRECTORY_LOCK_WAIT_SECONDS, FIRST_SEGMENT_BYTES, SEGMENT_BYTES
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime, describe_exception
 
 SEGMENT_TO_RESERVED_SPACE_RATIO = 64
 """The last 1/64 of a journal segment is reserved for small writes and compaction, in case the disk fills up."""

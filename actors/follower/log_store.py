@@ -16,7 +16,6 @@ from typing import cast
 import msgspec
 
 from raylite.actors.core import follower as core
-from raylite.actors.core import messages as m
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
@@ -36,21 +35,22 @@ from raylite.actors.follower.records import (
     JournalRecord,
     StoreFollowerJoined,
 )
-from raylite.actors.platform import threads
-from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.service.service import SpawnTaskCallback
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import DeferredReply, WriteBatcher
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import (
     Corrupt,
     Error,
     StorageFailed,
     StorageFull,
 )
-from raylite.policies.query import error_to_failure
+from raylite.protocol.query import error_to_failure
+from raylite.protocol.replication import messages as m
+from raylite.runtime.platform import threads
+from raylite.runtime.platform.machine import boottime, token_hex, wall_us
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import DeferredReply, WriteBatcher
 
 FatalDiskErrorCallback = Callable[[BaseException], None]
 """A function that ends the process after a disk failure, so that recovery can find out which writes were stored."""

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.storage.files import FileSystem, translate_disk_full
-from raylite.policies.errors import Corrupt, ForeignDirectory, Unreachable
+from raylite.protocol.errors import Corrupt, ForeignDirectory, Unreachable
 
 LOCK_FILE = "lock"
 OWNER_FILE = "owner"

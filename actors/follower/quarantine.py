@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.follower import checkpoint, segment
-from raylite.actors.platform import log
 from raylite.actors.storage.files import FileSystem, translate_disk_full
-from raylite.policies import limits
+from raylite.protocol import limits
+from raylite.runtime.platform import log
 
 QUARANTINE_FOLDER_NAME: Final = "quarantine"
 _QUARANTINED_FILE_NAME_PATTERN: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")

@@ -22,8 +22,6 @@ import zlib
 
 import msgspec
 
-from raylite.actors.core.chunk import check_chunk_format_version, decode_members, encode_members
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -35,9 +33,11 @@ from raylite.actors.core.log_effects import (
     StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import JournalRecordLocation
-from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
-from raylite.policies.errors import Corrupt
-from raylite.policies.versions import check_stored_format_version, unknown_format_error
+from raylite.protocol.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.replication.chunk import check_chunk_format_version, decode_members, encode_members
+from raylite.protocol.replication.log_base import LogBase
+from raylite.protocol.versions import check_stored_format_version, unknown_format_error
 
 RECORD_FORMAT_VERSION = 1
 RECORD_MAGIC = b"RLJR"

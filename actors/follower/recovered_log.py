@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raylite.actors.core.chunk import parse_chunk_metadata
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
     StoreChunk,
@@ -24,8 +23,9 @@ from raylite.actors.follower.records import (
     decode_journal_change,
     decode_log_position,
 )
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.replication.chunk import parse_chunk_metadata
 
 _LogChange = (
     StoreChunk

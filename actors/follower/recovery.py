@@ -41,8 +41,8 @@ from raylite.actors.follower.segment import (
     segment_path,
 )
 from raylite.actors.storage.files import FileSystem
-from raylite.policies import limits
-from raylite.policies.errors import Corrupt
+from raylite.protocol import limits
+from raylite.protocol.errors import Corrupt
 
 
 class SegmentToCreate(msgspec.Struct, frozen=True):

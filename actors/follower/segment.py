@@ -30,9 +30,9 @@ from raylite.actors.follower.records import (
     RecordEncoder,
 )
 from raylite.actors.storage.files import FileSystem, is_disk_full, translate_disk_full
-from raylite.policies.errors import StorageFull
-from raylite.policies.limits import JOURNAL_ZERO_FILL_AHEAD_BYTES
-from raylite.policies.versions import check_stored_format_version
+from raylite.protocol.errors import StorageFull
+from raylite.protocol.limits import JOURNAL_ZERO_FILL_AHEAD_BYTES
+from raylite.protocol.versions import check_stored_format_version
 
 _HEADER_VERSION = 1
 _HEADER_MAGIC = b"RLJS"

@@ -8,15 +8,15 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from raylite.actors.core import messages as m
-from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.server import reject_all_requests
-from raylite.policies import limits
-from raylite.policies.errors import Error
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.replication import messages as m
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.stream.server import reject_all_requests
 
 PING_INTERVAL_SECONDS: Final = 1.0
 """Pause between two heartbeats to a follower."""

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raylite.actors.hosting import SharedProcessResources
-from raylite.actors.ports.cluster import ActorEnvironment
-from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.service.service import ActorService
-from raylite.policies.hosting import PrimaryOrReplicaConfig, primary_or_replica_name
-from raylite.policies.system import PrimaryConfig
+from raylite.protocol.hosting import PrimaryOrReplicaConfig, primary_or_replica_name
+from raylite.protocol.system import PrimaryConfig
+from raylite.runtime.ports.cluster import ActorEnvironment
+from raylite.runtime.ports.peers import PeerActorClient
 
 PrimaryOrReplica = Primary | Replica
 

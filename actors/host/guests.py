@@ -14,18 +14,18 @@ from typing import Final
 
 from raylite.actors.host.guest import HostedActor, HostedActorState, PrimaryOrReplica
 from raylite.actors.hosting import SharedProcessResources
-from raylite.actors.platform import log, machine
-from raylite.actors.platform.machine import boottime
 from raylite.actors.service.service import ActorService
-from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import (
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.hosting import (
     HostActorAssignments,
     PrimaryOrReplicaConfig,
     primary_or_replica_name,
     registry_epoch_from_version,
 )
+from raylite.runtime.platform import log, machine
+from raylite.runtime.platform.machine import boottime
 
 MAX_CONCURRENT_PRIORITY_STARTS: Final = 16
 """The most guests that a restarted host opens at a time for waiting clients."""

@@ -16,20 +16,20 @@ from raylite.actors.host.load import GuestActivitySampler, GuestPositionReporter
 from raylite.actors.host.monitor import GuestStatusMonitor
 from raylite.actors.host.uploads import flush_primaries_to_cold_storage
 from raylite.actors.hosting import SharedProcessResources
-from raylite.actors.platform import machine, threads
-from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.primary import Primary
 from raylite.actors.service.service import ActorService
-from raylite.policies import limits
-from raylite.policies.features.usage import ReportId, UsageReport
-from raylite.policies.hosting import (
+from raylite.protocol import limits
+from raylite.protocol.features.usage import ReportId, UsageReport
+from raylite.protocol.hosting import (
     ActorNotHostedReply,
     HostActorAssignments,
     HostActorLoadReport,
     HostedActorBookmarkChanges,
 )
-from raylite.policies.status import ActorStatus, QueryInFlight
-from raylite.policies.system import Settings
+from raylite.protocol.status import ActorStatus, QueryInFlight
+from raylite.protocol.system import Settings
+from raylite.runtime.platform import machine, threads
+from raylite.runtime.ports.cluster import ActorEnvironment
 
 FILE_DESCRIPTORS_PER_GUEST: Final = 16
 """File descriptors that are set aside for each guest."""

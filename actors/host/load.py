@@ -8,9 +8,9 @@ from operator import itemgetter
 from typing import Final
 
 from raylite.actors.host.guest import PrimaryOrReplica
-from raylite.actors.platform.machine import boottime, token_hex
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.hosting import HostedActorBookmarkChanges
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.hosting import HostedActorBookmarkChanges
+from raylite.runtime.platform.machine import boottime, token_hex
 
 MAX_REPORTED_IDLE_GUESTS: Final = 64
 """The most idle guests that a host lists in `HostActorLoadReport.longest_idle_actors_and_seconds`."""

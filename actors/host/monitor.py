@@ -9,11 +9,11 @@ from typing import Final
 import msgspec
 
 from raylite.actors.host.guest import PrimaryOrReplica
-from raylite.actors.platform import log
-from raylite.policies import limits
-from raylite.policies.patterns import name_matches_glob
-from raylite.policies.status import ActorStatus
-from raylite.policies.system import database_of_actor
+from raylite.protocol import limits
+from raylite.protocol.patterns import name_matches_glob
+from raylite.protocol.status import ActorStatus
+from raylite.protocol.system import database_of_actor
+from raylite.runtime.platform import log
 
 _IDLE_GUESTS_PER_STATUS_CHECK: Final = 20
 """The number of idle, healthy guests whose status each periodic check reads, in round-robin order."""

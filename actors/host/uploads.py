@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from raylite.actors.primary.primary import Primary
-from raylite.policies import limits
-from raylite.policies.errors import Error
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
 
 MAX_CONCURRENT_PRIMARY_UPLOADS: Final = 32
 """The most primaries of one host that flush to cold storage at a time. They share the host's upload threads."""

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 
 from raylite.actors.local.system import LocalSystem
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.policies import limits
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.system import Settings
+from raylite.runtime.ports.peers import PeerActorClient
 
 
 class InProcessBackend:

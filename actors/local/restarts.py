@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raylite.actors.platform import machine
 from raylite.policies.backoff import Backoff
+from raylite.runtime.platform import machine
 
 RESTART_BACKOFF: Final = Backoff(0.1, 10.0)
 """Delays of the restarts of an actor that keeps failing."""

@@ -14,26 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raylite.actors.cold.recovery import log_start_after_recovery
-from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.host.host import Host
 from raylite.actors.local.restarts import RestartScheduler
-from raylite.actors.platform import machine
-from raylite.actors.ports.actors import (
-    HostActorMethods,
-    PrimaryMethods,
-    RegistryMethods,
-    RegistryMethodsForActors,
-    RoutingActorMethods,
-)
-from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.ports.rpc import (
-    ACTOR_NOT_RUNNING_REASON,
-    actor_display_name,
-    make_actor_proxy,
-    route_calls_through_host,
-)
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
@@ -48,17 +31,16 @@ from raylite.actors.startup.configs import (
 )
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.startup.machine_check import check_local_ports_and_disk
-from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
-from raylite.actors.stream.handshake import derive_auth_key
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.config import config_with_overrides
-from raylite.policies.errors import Error, NotAllowed, Unreachable
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
-from raylite.policies.quorum import Member, Members
-from raylite.policies.regions import Regions
-from raylite.policies.system import (
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.config import config_with_overrides
+from raylite.protocol.errors import Error, NotAllowed, Unreachable
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
     FollowerLocation,
@@ -70,6 +52,24 @@ from raylite.policies.system import (
     primary_actor_name,
     replica_actor_name,
 )
+from raylite.runtime.platform import machine
+from raylite.runtime.ports.actors import (
+    HostActorMethods,
+    PrimaryMethods,
+    RegistryMethods,
+    RegistryMethodsForActors,
+    RoutingActorMethods,
+)
+from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
+from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.rpc import (
+    ACTOR_NOT_RUNNING_REASON,
+    actor_display_name,
+    make_actor_proxy,
+    route_calls_through_host,
+)
+from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
+from raylite.runtime.stream.handshake import derive_auth_key
 
 ActorInterfaceT = TypeVar("ActorInterfaceT")
 

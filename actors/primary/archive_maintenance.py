@@ -20,13 +20,13 @@ from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.cold.schedule import start_delay_for_overdue_work
 from raylite.actors.cold.snapshot import FilePageSource, SnapshotUpload
 from raylite.actors.cold.uploader import Uploader
-from raylite.actors.platform import machine, threads
-from raylite.actors.platform.machine import boottime, wall_seconds
 from raylite.actors.storage.directory import new_scratch_folder_path
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
-from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Corrupt, Error, StorageFull
+from raylite.protocol import limits
+from raylite.protocol.errors import Corrupt, Error, StorageFull
+from raylite.runtime.platform import machine, threads
+from raylite.runtime.platform.machine import boottime, wall_seconds
 
 _RETENTION_PASS_TIME_FILE_NAME: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""

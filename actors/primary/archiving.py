@@ -27,9 +27,6 @@ from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.transfers import SnapshotWithLogPosition
-from raylite.actors.platform import machine, threads
-from raylite.actors.platform.machine import boottime, wall_seconds, wall_us
-from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.scheduler.cursors import Cursor
@@ -40,13 +37,16 @@ from raylite.actors.storage.directory import new_scratch_folder_path
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, Error, NotAllowed, Overloaded, Unreachable
-from raylite.policies.query import Query
-from raylite.policies.status import TimeSpan, Verified
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt, Error, NotAllowed, Overloaded, Unreachable
+from raylite.protocol.query import Query
+from raylite.protocol.status import TimeSpan, Verified
+from raylite.protocol.system import Settings
+from raylite.runtime.platform import machine, threads
+from raylite.runtime.platform.machine import boottime, wall_seconds, wall_us
+from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _LOG_COMPACTION_RETRY_BACKOFF_FACTOR: Final = 4
 """The factor by which the interval between repeats of a compaction request grows.

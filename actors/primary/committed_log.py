@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raylite.actors.core import messages as m
 from raylite.actors.primary.replicator import Replicator
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, Unreachable
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt, Unreachable
+from raylite.protocol.replication import messages as m
 
 
 class CommittedLog:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.progress import PeerProgress, PeerReplicationState
 from raylite.actors.service.links import ReconnectingActorLink
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.quorum import Member
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.quorum import Member
+from raylite.protocol.replication import messages as m
 
 
 class CompactionRequester:

@@ -10,7 +10,6 @@ from functools import partial
 import msgspec
 
 from raylite.actors.core.gate import ResponseAwaitingCommit
-from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.scheduler.cursors import CursorManager
@@ -22,16 +21,15 @@ from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
 from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.jobs import InternalWriteJob, WriteJob, WriteJobFactory
 from raylite.actors.writer.transactions import TransactionManager
 from raylite.actors.writer.writer import Writer
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import (
     Cancelled,
     Corrupt,
     Error,
@@ -41,7 +39,9 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Mode, Query, SpeculativeQuery
+from raylite.protocol.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Mode, Query, SpeculativeQuery
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.stream.connection import Connection, DeferredReply
 
 
 class QueryDispatcher:

@@ -11,13 +11,13 @@ from pathlib import Path
 
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.core.takeover import PrimaryTakeover
-from raylite.actors.platform import log
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseFileMetadata
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, Error
-from raylite.policies.system import Settings, primary_or_replica_directory
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt, Error
+from raylite.protocol.system import Settings, primary_or_replica_directory
+from raylite.runtime.platform import log
 
 
 async def supply_known_commit_to_takeover(

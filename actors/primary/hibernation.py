@@ -7,15 +7,15 @@ import contextlib
 from functools import partial
 
 from raylite.actors.core.leader import Leader
-from raylite.actors.ports.actors import RegistryMethodsForActors
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.writer import Writer
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, Unreachable
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error, Unreachable
+from raylite.runtime.ports.actors import RegistryMethodsForActors
 
 
 async def request_hibernation_when_idle(

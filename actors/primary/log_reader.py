@@ -8,15 +8,15 @@ from itertools import takewhile
 
 import msgspec
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.service.links import ReconnectingActorLink
-from raylite.actors.stream.codec import WireMessage
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import NoReply, Unreachable
-from raylite.policies.quorum import Member
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import NoReply, Unreachable
+from raylite.protocol.quorum import Member
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import parse_chunks_metadata
+from raylite.runtime.stream.codec import WireMessage
 
 
 class LogReader:

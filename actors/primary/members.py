@@ -12,18 +12,18 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.primary import PrimaryPhase
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.takeover import PrimaryTakeover
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.actors import RegistryMethodsForActors
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.stream.codec import WireMessage
-from raylite.policies import limits
-from raylite.policies.errors import Error, NotAllowed, NotPrimary, Unreachable
-from raylite.policies.quorum import Member, Members
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NotAllowed, NotPrimary, Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.actors import RegistryMethodsForActors
+from raylite.runtime.stream.codec import WireMessage
 
 _NO_SPARE_FOLLOWER_MESSAGE: Final = "no spare follower is available"
 _NO_SPARE_FOLLOWER_ADVICE: Final = (

@@ -7,15 +7,15 @@ import contextlib
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.dispatcher import QueryDispatcher
-from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.file import JobResult
 from raylite.actors.writer.jobs import InternalWriteJob
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, NotPrimary, OutcomeUnknown, StorageFull, Unavailable, Unreachable
-from raylite.policies.query import Answer, Failure, Query
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt, NotPrimary, OutcomeUnknown, StorageFull, Unavailable, Unreachable
+from raylite.protocol.query import Answer, Failure, Query
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.stream.connection import Connection, DeferredReply
 
 
 class StartupRequestGate:

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from raylite.actors.core.entry_writer import NewlyWrittenChunk, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import RecentLogChunkWindow
-from raylite.actors.platform import threads
-from raylite.actors.platform.executor import DaemonThreadPoolExecutor
 from raylite.actors.service.service import SpawnTaskCallback
-from raylite.policies import limits
-from raylite.policies.errors import Corrupt
+from raylite.protocol import limits
+from raylite.protocol.errors import Corrupt
+from raylite.runtime.platform import threads
+from raylite.runtime.platform.executor import DaemonThreadPoolExecutor
 
 _wal_chunk_read_executor = DaemonThreadPoolExecutor(2, "chunks")
 """The threads that read chunks from the WAL for replication.

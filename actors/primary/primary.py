@@ -13,7 +13,6 @@ from functools import partial
 import msgspec
 
 from raylite.actors.cold.access import describe_error_for_status
-from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
@@ -26,11 +25,6 @@ from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.usage.meter import UsageMeter
 from raylite.actors.features.vectors.indexing import VectorIndexScheduler
 from raylite.actors.hosting import SharedProcessResources
-from raylite.actors.platform import operations
-from raylite.actors.platform.machine import boottime, token_hex, wall_seconds, wall_us
-from raylite.actors.platform.shutdown import RunOnceShutdown
-from raylite.actors.ports.actors import RegistryMethodsForActors
-from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.primary.dispatcher import QueryDispatcher
@@ -57,37 +51,43 @@ from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.spool import ImportExportTempFolder
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.queries import QueryJob
 from raylite.actors.writer.writer import Writer
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.catalogue import Fork
-from raylite.policies.cursor import CursorRequest
-from raylite.policies.database_limits import VersionedLimits, check_not_protected, read_only_error
-from raylite.policies.errors import (
+from raylite.policies.placement.location import check_regions_allowed
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.catalogue import Fork
+from raylite.protocol.cursor import CursorRequest
+from raylite.protocol.database_limits import VersionedLimits, check_not_protected, read_only_error
+from raylite.protocol.errors import (
     Error,
     NoQuorum,
     NotPrimary,
     Unreachable,
 )
-from raylite.policies.features.calls import Call
-from raylite.policies.features.transfer import TransferRequest
-from raylite.policies.features.usage import ReportId, UsageReport
-from raylite.policies.jurisdictions import id_suffix_of, with_id_suffix
-from raylite.policies.placement.location import check_regions_allowed
-from raylite.policies.query import Answer, Failure, LongPollOptions, Query, SpeculativeQuery
-from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
-from raylite.policies.system import (
+from raylite.protocol.features.calls import Call
+from raylite.protocol.features.transfer import TransferRequest
+from raylite.protocol.features.usage import ReportId, UsageReport
+from raylite.protocol.jurisdictions import id_suffix_of, with_id_suffix
+from raylite.protocol.query import Answer, Failure, LongPollOptions, Query, SpeculativeQuery
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.status import ActorStatus, DatabaseFileCheck, Restored, TimeSpan, Verified
+from raylite.protocol.system import (
     REGISTRY_DATABASE_NAME,
     PrimaryConfig,
     Settings,
     primary_actor_name,
 )
+from raylite.runtime.platform import operations
+from raylite.runtime.platform.machine import boottime, token_hex, wall_seconds, wall_us
+from raylite.runtime.platform.shutdown import RunOnceShutdown
+from raylite.runtime.ports.actors import RegistryMethodsForActors
+from raylite.runtime.ports.cluster import ActorEnvironment
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import Connection, DeferredReply
 
 
 class Primary(ActorService):

@@ -10,13 +10,13 @@ from functools import partial
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import RevocableArchiveAccess
 from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry
-from raylite.actors.core import messages as m
-from raylite.actors.platform import threads
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, Unreachable
-from raylite.policies.system import Settings
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt, Unreachable
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import Settings
+from raylite.runtime.platform import threads
 
 LogChunkReader = Callable[[Bookmark], Awaitable[m.ReadChunksReply | m.PositionNotFound]]
 

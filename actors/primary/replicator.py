@@ -8,29 +8,29 @@ from functools import partial
 from typing import Protocol, cast
 
 from raylite.actors.core import leader as lead
-from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendResetLogBase
-from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import NewlyWrittenChunk
 from raylite.actors.core.gate import ResponseAwaitingCommit, SendQueryResponse
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.progress import PeerReplicationState, follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import LogChosenAtTakeover, SendPromiseRequest
-from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.compaction import CompactionRequester
 from raylite.actors.primary.evidence import supply_known_commit_to_takeover
 from raylite.actors.primary.log_reader import LogReader
 from raylite.actors.primary.outbox import PeerOutbox, SharedWalReads
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, Unreachable
-from raylite.policies.quorum import Member, Members
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import parse_chunks_metadata
+from raylite.runtime.platform.machine import boottime, wall_us
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import Connection
 
 _RECONNECT_POLL_SECONDS = 0.005
 

@@ -8,19 +8,19 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from raylite.actors.core import messages as m
 from raylite.actors.features.files.transfers import SnapshotWithLogPosition
-from raylite.actors.platform import log, threads
-from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.replay import ArchivedLogReplayer, recover_database_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, NotPrimary, Unreachable
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error, NotPrimary, Unreachable
+from raylite.protocol.replication import messages as m
+from raylite.runtime.platform import log, threads
+from raylite.runtime.platform.machine import token_hex
 
 
 class LogConflictResolver:

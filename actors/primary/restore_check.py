@@ -12,11 +12,11 @@ import msgspec
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.cold.schedule import start_delay_for_overdue_work
-from raylite.actors.platform import machine, threads
 from raylite.actors.storage.files import to_storage_full_if_no_space
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.status import Verified
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.status import Verified
+from raylite.runtime.platform import machine, threads
 
 GetUnixTimeSeconds = Callable[[], float]
 

@@ -12,13 +12,13 @@ from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob
-from raylite.policies import limits
-from raylite.policies.database_limits import database_full_error
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.database_limits import database_full_error
+from raylite.protocol.errors import (
     Error,
     Interrupted,
 )
-from raylite.policies.query import Rows, StatementMeta
+from raylite.protocol.query import Rows, StatementMeta
 
 
 class RestoreJob(InternalWriteJob):

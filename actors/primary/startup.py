@@ -13,14 +13,14 @@ from raylite.actors.cold.access import describe_error_for_status
 from raylite.actors.core.on_demand import HOSTED_PRIMARY_FLOW_LIMITS
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS
-from raylite.actors.platform import machine, threads
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies import limits
-from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
-from raylite.policies.system import PrimaryConfig, Settings
+from raylite.protocol import limits
+from raylite.protocol.errors import Corrupt, Error, StorageFull, Unreachable
+from raylite.protocol.system import PrimaryConfig, Settings
+from raylite.runtime.platform import machine, threads
 
 
 def are_followers_equally_near(settings: Settings) -> bool:

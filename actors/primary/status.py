@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.core.primary import PrimaryStateMachine
-from raylite.actors.platform.machine import boottime
-from raylite.policies.quorum import majority
-from raylite.policies.status import PRIMARY_BLOCKED_STATE, ActorStatus, Work
+from raylite.protocol.quorum import majority
+from raylite.protocol.status import PRIMARY_BLOCKED_STATE, ActorStatus, Work
+from raylite.runtime.platform.machine import boottime
 
 
 def primary_status(

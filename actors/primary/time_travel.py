@@ -13,20 +13,20 @@ from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.cold.past import copy_live_database
 from raylite.actors.features.files.imports import take_snapshot
 from raylite.actors.features.files.transfers import SnapshotWithLogPosition
-from raylite.actors.platform import threads
-from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.opening import StartupRequestGate
 from raylite.actors.primary.restore_job import RestoreJob
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.fork_clones import ForkClones
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.catalogue import Fork
-from raylite.policies.errors import Corrupt, DatabaseNotFound, Error, NotAllowed, NotPrimary, Unreachable
-from raylite.policies.query import Query
-from raylite.policies.status import Restored, TimeSpan, Verified
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.catalogue import Fork
+from raylite.protocol.errors import Corrupt, DatabaseNotFound, Error, NotAllowed, NotPrimary, Unreachable
+from raylite.protocol.query import Query
+from raylite.protocol.status import Restored, TimeSpan, Verified
+from raylite.runtime.platform import threads
+from raylite.runtime.platform.machine import boottime
 
 _SNAPSHOT_WAIT_SECONDS: Final = 1.0
 """Time that a read of the past waits for the writer, which the reader's own transaction may hold."""

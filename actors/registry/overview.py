@@ -7,15 +7,10 @@ import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final
 
-from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.audit import FollowerLogAudit, find_missing_logs, member_follower_names
-from raylite.actors.stream.connection import Connection
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Error, Unavailable
 from raylite.policies.placement.followers import (
     assign_follower_actors_to_nodes,
     choose_followers,
@@ -24,10 +19,15 @@ from raylite.policies.placement.followers import (
 )
 from raylite.policies.placement.location import sites_in, survival
 from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
-from raylite.policies.quorum import Member, Members
-from raylite.policies.regions import Regions
-from raylite.policies.status import Survival, SystemOverview
-from raylite.policies.system import REGISTRY_ACTOR_NAME, FollowerLocation
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Error, Unavailable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.replication import messages as m
+from raylite.protocol.status import Survival, SystemOverview
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerLocation
+from raylite.runtime.stream.connection import Connection
 
 MAX_DATABASES_PROBED_PER_OVERVIEW: Final = 100
 """Maximum number of databases whose followers are queried to build an overview, besides the dedicated databases.

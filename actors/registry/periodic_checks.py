@@ -14,8 +14,8 @@ from raylite.actors.registry.placement.reconciler import (
     entry_with_added_replica_regions,
 )
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
-from raylite.policies import limits
-from raylite.policies.errors import DatabaseNotFound, Error
+from raylite.protocol import limits
+from raylite.protocol.errors import DatabaseNotFound, Error
 
 
 class PeriodicChecks:

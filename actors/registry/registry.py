@@ -13,8 +13,6 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.platform.machine import boottime, token_hex, wall_us
-from raylite.actors.ports.cluster import ActorEnvironment, Cluster
 from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
@@ -48,12 +46,15 @@ from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.actors.registry.usage.collector import UsageCollector
 from raylite.actors.service.metrics import MetricSample
-from raylite.actors.stream.handshake import Endpoint
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabaseState, Fork, PageOfDatabaseEntries
-from raylite.policies.config import lease_seconds_above_default
-from raylite.policies.database_limits import NO_LIMITS, DatabaseLimits, LimitChanges, VersionedLimits
-from raylite.policies.errors import (
+from raylite.policies.placement import location
+from raylite.policies.placement.followers import choose_primary_region, followers_sharing_nodes
+from raylite.policies.placement.location import ANYWHERE, LocationRequest
+from raylite.policies.placement.replication import ReplicationSetting
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState, Fork, PageOfDatabaseEntries
+from raylite.protocol.config import lease_seconds_above_default
+from raylite.protocol.database_limits import NO_LIMITS, DatabaseLimits, LimitChanges, VersionedLimits
+from raylite.protocol.errors import (
     DatabaseExists,
     DatabaseNotFound,
     Error,
@@ -64,17 +65,13 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
-from raylite.policies.features.usage import UsageQuery, UsageRows
-from raylite.policies.hosting import HostActorLoadReport, PlacementMode
-from raylite.policies.jurisdictions import id_suffix_of, with_id_suffix
-from raylite.policies.names import checked_database_name
-from raylite.policies.placement import location
-from raylite.policies.placement.followers import choose_primary_region, followers_sharing_nodes
-from raylite.policies.placement.location import ANYWHERE, LocationRequest
-from raylite.policies.placement.replication import ReplicationSetting
-from raylite.policies.quorum import Member, Members
-from raylite.policies.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
-from raylite.policies.status import (
+from raylite.protocol.features.usage import UsageQuery, UsageRows
+from raylite.protocol.hosting import HostActorLoadReport, PlacementMode
+from raylite.protocol.jurisdictions import id_suffix_of, with_id_suffix
+from raylite.protocol.names import checked_database_name
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
+from raylite.protocol.status import (
     ActorStatus,
     DatabaseFileCheck,
     DrainStatus,
@@ -82,13 +79,16 @@ from raylite.policies.status import (
     QueryInFlight,
     SystemOverview,
 )
-from raylite.policies.system import (
+from raylite.protocol.system import (
     REGISTRY_DATABASE_NAME,
     FollowerLocation,
     PrimaryConfig,
     Settings,
 )
-from raylite.policies.tokens import Token
+from raylite.protocol.tokens import Token
+from raylite.runtime.platform.machine import boottime, token_hex, wall_us
+from raylite.runtime.ports.cluster import ActorEnvironment, Cluster
+from raylite.runtime.stream.handshake import Endpoint
 
 CATALOGUE_OPEN_TIMEOUT_SECONDS: Final = 30.0
 """Time that a caller waits for the catalogue to open, with the default lease."""

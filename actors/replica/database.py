@@ -18,8 +18,6 @@ from raylite.actors.cold.catch_up import catch_up, catch_up_file_to_entry, open_
 from raylite.actors.core import replica as core
 from raylite.actors.core.replica import PublishToReaders
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
-from raylite.actors.platform import machine, threads
-from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import ReadOutcomeHandler, ReadPool, WriterChangeCounters
@@ -28,11 +26,13 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import OpenSnapshots, Snapshot, check_file_integrity_and_digest
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, StorageFull, Unreachable
-from raylite.policies.status import DatabaseFileCheck
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error, StorageFull, Unreachable
+from raylite.protocol.status import DatabaseFileCheck
+from raylite.protocol.system import Settings
+from raylite.runtime.platform import machine, threads
+from raylite.runtime.platform.machine import boottime, wall_us
 
 MAX_APPLY_ON_EVENT_LOOP_BYTES: Final = 64 << 10
 """The maximum bytes of log chunks that a hosted replica applies directly on the event loop.

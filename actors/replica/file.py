@@ -24,9 +24,6 @@ from typing import IO, Final
 import apsw
 import msgspec
 
-from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, decode_pages
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.in_process import PositionFileWriter
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -42,9 +39,12 @@ from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_appender import AppendedFrames, WalAppender, WalPosition
 from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, write_page_into_frame_buffer
 from raylite.actors.storage.wal_index import WalIndex
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Corrupt, Error, StorageFull
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Corrupt, Error, StorageFull
+from raylite.protocol.replication.chunk import Chunk, ChunkHeader, ChunkPages, decode_pages
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
 
 _WAL_GROWTH_BEFORE_CHECKPOINT_RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
 

@@ -17,9 +17,6 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.signals import is_from_signal_handler, reraise_if_from_signal_handler
 from raylite.actors.replica.read_counter import ReadQueryCounter
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
@@ -29,11 +26,14 @@ from raylite.actors.storage.directory import (
     list_generation_folders,
 )
 from raylite.actors.storage.files import WalFileOperations, to_storage_full_if_no_space
-from raylite.policies import limits
-from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import Error
-from raylite.policies.query import Query
+from raylite.protocol import limits
+from raylite.protocol.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import Error
+from raylite.protocol.query import Query
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.signals import is_from_signal_handler, reraise_if_from_signal_handler
 
 _MAX_VISIBLE_POSITION_OFFSET: Final = 0
 _VISIBLE_POSITION_OFFSET: Final = 2 * PACKED_BOOKMARK_BYTES

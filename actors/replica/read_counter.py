@@ -9,14 +9,14 @@ from typing import Final
 
 from msgspec.msgpack import encode
 
-from raylite.policies.query import Rows, Statement
-from raylite.policies.read_counts import (
+from raylite.protocol.query import Rows, Statement
+from raylite.protocol.read_counts import (
     FIRST_LATENCY_BUCKET_LOG2_SECONDS,
     KEY_FOR_STATEMENTS_OVER_LIMIT,
     MAX_STATEMENTS_PER_REPORT,
     InProcessReadCounts,
 )
-from raylite.policies.status import StatementTotals
+from raylite.protocol.status import StatementTotals
 
 _FIRST_LATENCY_BUCKET_BOUND_MS: Final = 1000 * 2.0**FIRST_LATENCY_BUCKET_LOG2_SECONDS
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from raylite.actors.scheduler.read_pool import ReadPool, ReadResultWithLogPosition
 from raylite.actors.scheduler.request import RequestEvent, ScheduledRequest
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error
 
 
 class PendingReads:

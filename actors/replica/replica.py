@@ -13,7 +13,6 @@ import msgspec
 
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.past import TimeTravelFileCache
-from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.core.history import LogHistory
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
@@ -21,10 +20,6 @@ from raylite.actors.features.files.transfers import ExportRequestHandler, Snapsh
 from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.usage.meter import UsageMeter
 from raylite.actors.hosting import SharedProcessResources
-from raylite.actors.platform import operations, threads
-from raylite.actors.platform.machine import boottime, wall_seconds
-from raylite.actors.platform.shutdown import RunOnceShutdown
-from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.replica.database import ReplicaDatabase, VisibleLogPositionTracker
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.replica.subscription import LogSubscription
@@ -38,12 +33,10 @@ from raylite.actors.service.service import ActorService
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.spool import ImportExportTempFolder
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.cursor import CursorRequest
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.cursor import CursorRequest
+from raylite.protocol.errors import (
     BookmarkError,
     Corrupt,
     Error,
@@ -52,12 +45,19 @@ from raylite.policies.errors import (
     StorageFull,
     Unreachable,
 )
-from raylite.policies.features.transfer import CloseTransferRequest, ReadExportPartRequest, StartExportRequest
-from raylite.policies.features.usage import ReportId, UsageReport
-from raylite.policies.query import Answer, Failure, LongPollOptions, Query
-from raylite.policies.read_counts import InProcessReadCounts
-from raylite.policies.status import ActorStatus, DatabaseFileCheck
-from raylite.policies.system import ReplicaConfig, Settings, primary_actor_name, replica_actor_name
+from raylite.protocol.features.transfer import CloseTransferRequest, ReadExportPartRequest, StartExportRequest
+from raylite.protocol.features.usage import ReportId, UsageReport
+from raylite.protocol.query import Answer, Failure, LongPollOptions, Query
+from raylite.protocol.read_counts import InProcessReadCounts
+from raylite.protocol.replication import messages as m
+from raylite.protocol.status import ActorStatus, DatabaseFileCheck
+from raylite.protocol.system import ReplicaConfig, Settings, primary_actor_name, replica_actor_name
+from raylite.runtime.platform import operations, threads
+from raylite.runtime.platform.machine import boottime, wall_seconds
+from raylite.runtime.platform.shutdown import RunOnceShutdown
+from raylite.runtime.ports.cluster import ActorEnvironment
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import Connection
 
 
 class Replica(ActorService):

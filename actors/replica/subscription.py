@@ -8,18 +8,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
-from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.database import ReplicaDatabase, ReplicaFileChange, VisibleLogPositionTracker
 from raylite.actors.service.links import ReconnectingActorLink
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection, HandlerResult
-from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
-from raylite.policies.system import primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.errors import Corrupt, Error, StorageFull, Unreachable
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import primary_actor_name
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import Connection, HandlerResult
 
 HOSTED_REPLICA_RECONNECT_BACKOFF = Backoff(0.1, 5.0)
 """The backoff between a hosted replica's attempts to connect to its primary.

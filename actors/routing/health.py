@@ -11,16 +11,16 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 
-from raylite.actors.ports.actors import CommonActorMethods, HostActorMethods
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.ports.rpc import make_actor_proxy
-from raylite.policies import limits
-from raylite.policies.catalogue import ActorPlacement, RouteEntry
-from raylite.policies.errors import Error
 from raylite.policies.freshness import CommitTimeSamples
-from raylite.policies.hosting import HostedActorBookmarkChanges
-from raylite.policies.routes import actor_health_until_first_report, replicas_and_primary
-from raylite.policies.status import ActorHealth
+from raylite.protocol import limits
+from raylite.protocol.catalogue import ActorPlacement, RouteEntry
+from raylite.protocol.errors import Error
+from raylite.protocol.hosting import HostedActorBookmarkChanges
+from raylite.protocol.routes import actor_health_until_first_report, replicas_and_primary
+from raylite.protocol.status import ActorHealth
+from raylite.runtime.ports.actors import CommonActorMethods, HostActorMethods
+from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.rpc import make_actor_proxy
 
 NEW_REPLICA_POLL_SECONDS: Final = 0.1
 """Pause before a host is first polled for a new replica's health. Later pauses double.

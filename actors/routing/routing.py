@@ -9,12 +9,12 @@ import asyncio
 import os
 from collections.abc import Sequence
 
-from raylite.actors.ports.cluster import RoutingActorEnvironment
 from raylite.actors.routing.health import HealthMonitor
 from raylite.actors.routing.subscriptions import ClientRouteSubscriptions
-from raylite.actors.stream.handshake import Endpoint
-from raylite.policies.catalogue import RouteEntry, RoutingTable
-from raylite.policies.routes import RouteChanges, replicas_and_primary
+from raylite.protocol.catalogue import RouteEntry, RoutingTable
+from raylite.protocol.routes import RouteChanges, replicas_and_primary
+from raylite.runtime.ports.cluster import RoutingActorEnvironment
+from raylite.runtime.stream.handshake import Endpoint
 
 
 class Routing:

@@ -8,9 +8,9 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final
 
-from raylite.actors.platform.machine import token_hex
-from raylite.policies import limits
-from raylite.policies.routes import MAX_CACHED_ROUTES_PER_CLIENT
+from raylite.protocol import limits
+from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT
+from raylite.runtime.platform.machine import token_hex
 
 MAX_ROUTE_SUBSCRIPTIONS: Final = 10_000
 """The number of clients that the routing actor tracks at most. A client that was dropped subscribes again."""

@@ -15,18 +15,18 @@ from typing import Final, Protocol
 
 import msgspec
 
-from raylite.actors.platform import threads
-from raylite.actors.platform.machine import boottime, describe_exception, token_hex
 from raylite.actors.scheduler.job import wait_until
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.batching import ResultBatchSink
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.files import is_disk_full
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.cursor import CloseCursorRequest, CursorBatch, CursorRequest, FetchCursorBatchRequest
-from raylite.policies.errors import Corrupt, CursorLost, Error, LimitExceeded, StorageFull
-from raylite.policies.query import Mode, Query, Rows, StatementMeta, error_to_failure
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.cursor import CloseCursorRequest, CursorBatch, CursorRequest, FetchCursorBatchRequest
+from raylite.protocol.errors import Corrupt, CursorLost, Error, LimitExceeded, StorageFull
+from raylite.protocol.query import Mode, Query, Rows, StatementMeta, error_to_failure
+from raylite.runtime.platform import threads
+from raylite.runtime.platform.machine import boottime, describe_exception, token_hex
 
 _CURSOR_ID_BYTES: Final = 16
 _CURSOR_LOST_REASON: Final = "the cursor expired, or the database restarted or moved"

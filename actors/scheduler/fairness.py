@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.scheduler.request import SEE_QUERIES_COMMAND_HINT
-from raylite.policies.errors import Overloaded
+from raylite.protocol.errors import Overloaded
 
 MAX_HOST_QUERIES_IN_FLIGHT: Final = 16_384
 """The most queries in flight in one host. Half of the limit is reserved for databases with few queries in flight."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-from raylite.actors.platform import machine
+from raylite.runtime.platform import machine
 
 ResultT = TypeVar("ResultT")
 

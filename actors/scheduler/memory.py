@@ -20,18 +20,18 @@ from typing import Final, TypeVar
 
 import apsw
 
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.batching import ResultBatchSink
 from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import is_out_of_memory, out_of_memory_error
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import ResultSizeLimiter
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import Error, LimitExceeded, Overloaded, TransactionLost
-from raylite.policies.query import Query
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Error, LimitExceeded, Overloaded, TransactionLost
+from raylite.protocol.query import Query
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
 
 ConnectionT = TypeVar("ConnectionT")
 

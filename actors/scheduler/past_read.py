@@ -8,8 +8,8 @@ from pathlib import Path
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies.config import Config
-from raylite.policies.query import Query
+from raylite.protocol.config import Config
+from raylite.protocol.query import Query
 
 
 def run_time_travel_query(

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.job import ThreadJob, wait_until
 from raylite.actors.scheduler.memory import MemoryBudget
@@ -27,12 +26,13 @@ from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.sqlite.batching import ResultBatchSink
 from raylite.actors.sqlite.engine import Engine, EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import Config
-from raylite.policies.errors import Corrupt, Error, Overloaded, Unreachable
-from raylite.policies.query import Query
-from raylite.policies.sql.hints import FastStatementCache
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Corrupt, Error, Overloaded, Unreachable
+from raylite.protocol.query import Query
+from raylite.protocol.sql.hints import FastStatementCache
+from raylite.runtime.platform.machine import boottime
 
 ReadResultWithLogPosition = tuple[ExecutionResult, Bookmark]
 """The result of a read, and a log position at or after the newest commit that the read saw."""

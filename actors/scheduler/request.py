@@ -9,10 +9,10 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
-from raylite.policies import limits
-from raylite.policies.query import Query
+from raylite.protocol import limits
+from raylite.protocol.query import Query
+from raylite.runtime.platform.machine import boottime
 
 SEE_QUERIES_COMMAND_HINT: Final = (
     "Run `raylite queries` to see what is blocking the database, then try again."

@@ -15,8 +15,8 @@ from raylite.actors.scheduler.memory import MemoryBudget, SharedMemoryBudget
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.scheduler.thread_pool import ThreadPool
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
-from raylite.policies import limits
-from raylite.policies.config import Config
+from raylite.protocol import limits
+from raylite.protocol.config import Config
 
 MAX_HOST_LONG_READS: Final = 64
 """The most reads in one host that may run until their timeouts.

@@ -14,13 +14,6 @@ from typing import NoReturn
 
 import msgspec
 
-from raylite.actors.platform.child import (
-    MessageChannel,
-    PipeToParent,
-    clear_kill_alarm,
-    exit_child_process,
-    set_kill_alarm,
-)
 from raylite.actors.scheduler.subprocess_protocol import (
     TO_CHILD_CODEC,
     ChildProcessSettings,
@@ -29,7 +22,14 @@ from raylite.actors.scheduler.subprocess_protocol import (
 )
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies.errors import Error
+from raylite.protocol.errors import Error
+from raylite.runtime.platform.child import (
+    MessageChannel,
+    PipeToParent,
+    clear_kill_alarm,
+    exit_child_process,
+    set_kill_alarm,
+)
 
 
 def main(setup_json: str, parent: PipeToParent) -> NoReturn:

@@ -6,12 +6,12 @@ from typing import Any, Final
 
 import msgspec
 
-from raylite.actors.platform.child import MessageCodec
 from raylite.actors.sqlite.engine import EngineExtensionFactories
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies import errors
-from raylite.policies.config import Config
-from raylite.policies.query import Query
+from raylite.protocol import errors
+from raylite.protocol.config import Config
+from raylite.protocol.query import Query
+from raylite.runtime.platform.child import MessageCodec
 
 
 class ChildProcessSettings(msgspec.Struct, frozen=True):

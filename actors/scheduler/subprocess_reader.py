@@ -12,8 +12,6 @@ import threading
 import time
 from typing import Final
 
-from raylite.actors.platform.cancellation import cancelled_query_numbers
-from raylite.actors.platform.child import ChildProcess, MessageChannel
 from raylite.actors.scheduler.subprocess_protocol import (
     FROM_CHILD_CODEC,
     ChildProcessSettings,
@@ -22,10 +20,12 @@ from raylite.actors.scheduler.subprocess_protocol import (
 )
 from raylite.actors.sqlite.deadline import build_query_timeout_error
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies.config import Config
-from raylite.policies.errors import Cancelled, Error, Interrupted, Unreachable
-from raylite.policies.query import Query
-from raylite.policies.sql.validation import validate_query
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Cancelled, Error, Interrupted, Unreachable
+from raylite.protocol.query import Query
+from raylite.protocol.sql.validation import validate_query
+from raylite.runtime.platform.cancellation import cancelled_query_numbers
+from raylite.runtime.platform.child import ChildProcess, MessageChannel
 
 CHILD_IDLE_EXIT_SECONDS: Final = 60.0
 """Time without a query after which the child process exits, to free its memory."""

@@ -10,15 +10,15 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.job import (
     JOB_CHECK_INTERVAL_SECONDS,
     STUCK_JOB_CHECK_INTERVAL_SECONDS,
     ThreadJob,
     wait_until,
 )
-from raylite.policies import limits
+from raylite.protocol import limits
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
 
 MAX_CONCURRENT_FAST_JOBS: Final = 16
 """The most jobs that run at a time, not counting those that have already run for `SLOW_QUERY_THRESHOLD_SECONDS`."""

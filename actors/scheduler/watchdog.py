@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.engine import Engine
-from raylite.policies import limits
-from raylite.policies.errors import LimitExceeded
+from raylite.protocol import limits
+from raylite.protocol.errors import LimitExceeded
+from raylite.runtime.platform.machine import boottime
 
 
 def interrupt_overdue_statement(engine: Engine) -> LimitExceeded | None:

@@ -11,11 +11,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.job import ThreadJob, wait_until
 from raylite.actors.scheduler.resources import SqlExecutionResources
 from raylite.actors.scheduler.thread_pool import DatabaseJobState
-from raylite.policies.errors import Unreachable
+from raylite.protocol.errors import Unreachable
+from raylite.runtime.platform.machine import boottime
 
 ResultT = TypeVar("ResultT")
 

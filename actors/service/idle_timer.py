@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Generator
 
-from raylite.actors.platform.machine import boottime
-from raylite.policies.query import Query
+from raylite.protocol.query import Query
+from raylite.runtime.platform.machine import boottime
 
 
 class IdleTimer:

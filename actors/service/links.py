@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection, ReplyCallback, RequestHandler
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error
+from raylite.protocol.errors import Error
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import Connection, ReplyCallback, RequestHandler
 
 RECONNECT_BACKOFF = Backoff(0.05, 1.0)
 """Delays between a link's attempts to connect."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raylite.actors.service.responses import QueryResponder
-from raylite.policies.metrics import HOST_ACTOR_DATABASE_LABEL_VALUE
-from raylite.policies.status import ActorStatus
-from raylite.policies.system import database_of_actor
+from raylite.protocol.metrics import HOST_ACTOR_DATABASE_LABEL_VALUE
+from raylite.protocol.status import ActorStatus
+from raylite.protocol.system import database_of_actor
 
 MetricSample = tuple[str, float, dict[str, str]]
 """One sample of a metric: its name, value and tags. A metric always has the same tag names."""

@@ -9,17 +9,17 @@ from typing import Final, Protocol
 
 import msgspec
 
-from raylite.actors.platform import tracing
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.client import QueryOutcome
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, Invalid, PartlyApplied
-from raylite.policies.query import Answer, Failure, Query, Rows, Statement, error_to_failure
-from raylite.policies.read_counts import (
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error, Invalid, PartlyApplied
+from raylite.protocol.query import Answer, Failure, Query, Rows, Statement, error_to_failure
+from raylite.protocol.read_counts import (
     FIRST_LATENCY_BUCKET_LOG2_SECONDS,
     InProcessReadCounts,
 )
-from raylite.policies.status import StatementTotals, Work
+from raylite.protocol.status import StatementTotals, Work
+from raylite.runtime.platform import tracing
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.client import QueryOutcome
 
 _LATENCY_BUCKETS_LOG2_SECONDS: Final = range(FIRST_LATENCY_BUCKET_LOG2_SECONDS, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""

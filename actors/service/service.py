@@ -9,37 +9,37 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from raylite.actors.platform import log
-from raylite.actors.platform.cancellation import cancel_query_by_number
-from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.paths import node_data_directory
-from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.service.metrics import MetricSample, collect_actor_metrics
 from raylite.actors.service.responses import QueryResponder
-from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
-from raylite.actors.stream.connection import (
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
+from raylite.protocol.port_range import parse_port_range
+from raylite.protocol.query import Failure, Query, error_to_failure
+from raylite.protocol.status import ActorStatus, QueryInFlight
+from raylite.protocol.system import Settings, database_of_actor
+from raylite.runtime.platform import log
+from raylite.runtime.platform.cancellation import cancel_query_by_number
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.paths import node_data_directory
+from raylite.runtime.ports.cluster import ActorEnvironment
+from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
+from raylite.runtime.stream.connection import (
     Connection,
     RequestHandler,
     WriteBatcher,
     stopped_before_reply_error,
 )
-from raylite.actors.stream.group import LocalActorConnectionContext
-from raylite.actors.stream.handshake import (
+from raylite.runtime.stream.group import LocalActorConnectionContext
+from raylite.runtime.stream.handshake import (
     ACTOR_STOPPED_REASON,
     Endpoint,
     Identity,
     TlsContexts,
     tls_from_environment,
 )
-from raylite.actors.stream.server import Server, connect, reject_all_requests, simulated_region_delay
-from raylite.actors.stream.socket_pool import MultiplexedSocketPool
-from raylite.policies import limits
-from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
-from raylite.policies.port_range import parse_port_range
-from raylite.policies.query import Failure, Query, error_to_failure
-from raylite.policies.status import ActorStatus, QueryInFlight
-from raylite.policies.system import Settings, database_of_actor
+from raylite.runtime.stream.server import Server, connect, reject_all_requests, simulated_region_delay
+from raylite.runtime.stream.socket_pool import MultiplexedSocketPool
 
 SpawnTaskCallback = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""

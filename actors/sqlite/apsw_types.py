@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import apsw
 
-from raylite.policies.query import Value
+from raylite.protocol.query import Value
 
 Row = tuple[Value, ...]
 ExecTraceCallback = Callable[[apsw.Cursor, str, object], bool]

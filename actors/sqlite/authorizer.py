@@ -16,9 +16,9 @@ import apsw
 
 from raylite.actors.sqlite import d1_rules
 from raylite.actors.sqlite.pragmas import FOREIGN_KEYS_PRAGMA
-from raylite.policies.errors import NotAllowed
-from raylite.policies.features import feed
-from raylite.policies.features.vector_guard import USE_VECTOR_API_ADVICE
+from raylite.protocol.errors import NotAllowed
+from raylite.protocol.features import feed
+from raylite.protocol.features.vector_guard import USE_VECTOR_API_ADVICE
 
 
 class AllowedPragmaKind(enum.Enum):

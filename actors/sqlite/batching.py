@@ -9,15 +9,15 @@ from typing import Protocol
 
 import apsw
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.authorizer import Authorizer
 from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.size import DatabaseSizeTracker
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.sqlite.trace import QueryTracer
-from raylite.policies.errors import Interrupted, StorageFull
-from raylite.policies.query import Rows, Statement
+from raylite.protocol.errors import Interrupted, StorageFull
+from raylite.protocol.query import Rows, Statement
+from raylite.runtime.platform.machine import boottime
 
 
 class ResultBatchSink(Protocol):

@@ -10,7 +10,7 @@ import apsw
 from apsw import sqlite_extra
 
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.policies import limits
+from raylite.protocol import limits
 
 STATEMENT_CACHE_SIZE: Final = 256
 _PAGES_PER_BACKUP_STEP: Final = 256

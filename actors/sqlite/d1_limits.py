@@ -12,7 +12,7 @@ from raylite.actors.sqlite.authorizer import (
     Authorizer,
 )
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner
-from raylite.policies.query import Dialect
+from raylite.protocol.query import Dialect
 
 _NO_OP_CONTEXT_MANAGER: Final = nullcontext()
 

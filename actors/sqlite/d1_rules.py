@@ -12,7 +12,7 @@ from typing import Final
 
 import apsw
 
-from raylite.policies import limits
+from raylite.protocol import limits
 
 D1_SQLITE_LIMITS: Final[dict[int, int]] = {
     apsw.SQLITE_LIMIT_SQL_LENGTH: limits.D1_SQL_BYTES,

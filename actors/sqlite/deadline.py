@@ -6,10 +6,10 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from raylite.actors.platform.cancellation import cancelled_query_numbers
-from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.policies.errors import Cancelled, Error, LimitExceeded
+from raylite.protocol.errors import Cancelled, Error, LimitExceeded
+from raylite.runtime.platform.cancellation import cancelled_query_numbers
+from raylite.runtime.platform.machine import boottime
 
 _QUERY_TIMEOUT_ADVICE: Final = (
     "Add an index, split the work or set a longer timeout. "

@@ -15,9 +15,9 @@ import msgspec
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS, AllowedPragmaKind, may_use_statement_cache
 from raylite.actors.sqlite.statement_cache import column_names_and_types
-from raylite.policies import limits
-from raylite.policies.errors import StatementError
-from raylite.policies.sql.description import DESCRIBE_FUNCTION, Description, parameter_names
+from raylite.protocol import limits
+from raylite.protocol.errors import StatementError
+from raylite.protocol.sql.description import DESCRIBE_FUNCTION, Description, parameter_names
 
 _SETTINGS: Final = [
     name for name, kind in ALLOWED_PRAGMAS.items() if kind is AllowedPragmaKind.PER_QUERY_SETTING

@@ -13,7 +13,7 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.internal_sql import PAGE_COUNT_SQL, InternalSqlRunner
-from raylite.policies.errors import Unreachable
+from raylite.protocol.errors import Unreachable
 
 _MAX_DIGEST_ATTEMPTS: Final = 100
 _DATABASE_FILE_CODE, _WAL_FILE_CODE = 0, 1

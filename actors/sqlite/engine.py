@@ -25,7 +25,6 @@ from typing import Final, NoReturn, Self, TypeVar
 
 import apsw
 
-from raylite.actors.platform.signals import reraise_if_from_signal_handler
 from raylite.actors.sqlite.apsw_types import Cursor, Row
 from raylite.actors.sqlite.authorizer import (
     DDL_KEYWORDS,
@@ -80,9 +79,9 @@ from raylite.actors.sqlite.undecoded_text import (
     reinterpret_row_text_as_latin1,
     wrap_select_to_cast_text_to_blob,
 )
-from raylite.policies import limits
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import (
     ConstraintError,
     Corrupt,
     Error,
@@ -96,9 +95,10 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.query import Dialect, Mode, Query, Statement
-from raylite.policies.sql.tokens import find_statement_end_offset, first_word, quote_identifier
-from raylite.policies.sql.validation import params_fit_statement_cache, validate_query
+from raylite.protocol.query import Dialect, Mode, Query, Statement
+from raylite.protocol.sql.tokens import find_statement_end_offset, first_word, quote_identifier
+from raylite.protocol.sql.validation import params_fit_statement_cache, validate_query
+from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 _ERRORS_FORWARDED_TO_PRIMARY: Final = (StatementError, NotAllowed, Unreachable)
 """The errors after which a replica forwards the query to the primary.

@@ -1,4 +1,4 @@
-"""Translate SQLite and APSW exceptions into `raylite.policies.errors`."""
+"""Translate SQLite and APSW exceptions into `raylite.protocol.errors`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.connection import heap_limit_bytes
-from raylite.policies import limits
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.errors import (
     ConstraintError,
     Corrupt,
     Error,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.policies.errors import Error
-from raylite.policies.query import Query, Rows
+from raylite.protocol.errors import Error
+from raylite.protocol.query import Query, Rows
 
 
 class ExecutionResult(msgspec.Struct, frozen=True):

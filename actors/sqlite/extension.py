@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 import apsw
 
-from raylite.policies.query import Statement
+from raylite.protocol.query import Statement
 
 
 class EngineExtension:

@@ -16,10 +16,10 @@ from uuid import uuid4
 
 import apsw
 
-from raylite.actors.platform.machine import token_hex, wall_seconds
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
-from raylite.policies import limits
-from raylite.policies.errors import MissingExtra
+from raylite.protocol import limits
+from raylite.protocol.errors import MissingExtra
+from raylite.runtime.platform.machine import token_hex, wall_seconds
 
 _DJANGO_SCALAR_ARGUMENT_COUNTS: Final = {
     "django_date_extract": 2, "django_date_trunc": 4, "django_datetime_cast_date": 3, "django_datetime_cast_time": 3,

@@ -7,13 +7,13 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.authorizer import (
     RESET_PRAGMA_STATEMENTS,
     Authorizer,
 )
-from raylite.policies.query import Value
+from raylite.protocol.query import Value
+from raylite.runtime.platform import machine
 
 _MAX_STATEMENT_ATTEMPTS: Final = 3
 _OUT_OF_MEMORY_RETRY_SECONDS: Final = 0.05

@@ -14,10 +14,10 @@ import apsw
 
 from raylite.actors.sqlite.authorizer import may_use_statement_cache
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSqlRunner
-from raylite.policies import limits
-from raylite.policies.lru import BoundedStringKeyCache
-from raylite.policies.query import Statement
-from raylite.policies.sql.validation import params_fit_statement_cache
+from raylite.protocol import limits
+from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.protocol.query import Statement
+from raylite.protocol.sql.validation import params_fit_statement_cache
 
 _UNBOUNDED_WORK_OPCODE_PATTERN: Final = re.compile(
     r"Next|Prev|Program|Func|Gosub|Yield|RowSet|Sorter|Ephemeral|Autoindex|^Count|^Clear|^V[A-Z]"

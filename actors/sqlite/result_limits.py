@@ -11,9 +11,9 @@ import apsw
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.deadline import QueryDeadline
 from raylite.actors.sqlite.statement_cache import CompiledStatement
-from raylite.policies import limits
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import LimitExceeded
+from raylite.protocol import limits
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import LimitExceeded
 
 _RESULT_LIMIT_ADVICE: Final = (
     "Return fewer rows or columns in each query, for example with LIMIT. "

@@ -9,10 +9,10 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner
-from raylite.policies import limits
-from raylite.policies.database_limits import database_full_error
-from raylite.policies.errors import Error
-from raylite.policies.sql.tokens import first_word
+from raylite.protocol import limits
+from raylite.protocol.database_limits import database_full_error
+from raylite.protocol.errors import Error
+from raylite.protocol.sql.tokens import first_word
 
 _SHRINKING_KEYWORDS: Final = frozenset({"DELETE", "DROP", "VACUUM", "COMMIT"})
 _HEADROOM_BYTES: Final = 1 << 20

@@ -10,17 +10,17 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.platform import machine
-from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.storage.files import require_free_space
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.status import DatabaseFileCheck
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Overloaded, Unreachable
+from raylite.protocol.status import DatabaseFileCheck
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _PAGES_PER_BACKUP_STEP: Final = 256
 _CLOSE_RETRY_INTERVAL_SECONDS: Final = 0.01

@@ -8,7 +8,7 @@ import apsw
 import msgspec
 
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
-from raylite.policies import limits
+from raylite.protocol import limits
 
 _MAX_DECLARED_TYPE_CHARACTERS: Final = 100
 """The length at which a declared type is cut off, because types do not count towards the size of a result."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.row_estimates import estimate_rows_read_and_written
 from raylite.actors.sqlite.statement_cache import CompiledStatement
-from raylite.policies.query import Rows, StatementMeta
+from raylite.protocol.query import Rows, StatementMeta
 
 
 class StatementRun:

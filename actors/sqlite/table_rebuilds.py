@@ -18,8 +18,8 @@ import apsw
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner
 from raylite.actors.sqlite.pragmas import FOREIGN_KEYS_PRAGMA, SCHEMA_PRAGMA_DEFAULTS, is_pragma_value_on
-from raylite.policies.query import Statement
-from raylite.policies.sql.tokens import first_word, tokens, unquote_token
+from raylite.protocol.query import Statement
+from raylite.protocol.sql.tokens import first_word, tokens, unquote_token
 
 _CONFIG_OPTIONS: Final = {
     FOREIGN_KEYS_PRAGMA: apsw.SQLITE_DBCONFIG_ENABLE_FKEY,

@@ -15,7 +15,6 @@ from typing import Final, Protocol, cast
 import apsw
 import msgspec
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection, Cursor, Row
 from raylite.actors.sqlite.authorizer import (
     Authorizer,
@@ -34,14 +33,15 @@ from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.sqlite.row_estimates import statement_reads_rows
 from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache, column_names_and_types
 from raylite.actors.sqlite.statement_run import StatementRun
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import Error, NotAllowed, StatementError
-from raylite.policies.features.vector_guard import check_vector_object_access
-from raylite.policies.features.vectors import VECTOR_SCHEMA_OBJECT_PREFIX
-from raylite.policies.query import Mode, Statement, Value
-from raylite.policies.sql.tokens import is_empty_sql
-from raylite.policies.sql.validation import params_fit_statement_cache
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Error, NotAllowed, StatementError
+from raylite.protocol.features.vector_guard import check_vector_object_access
+from raylite.protocol.features.vectors import VECTOR_SCHEMA_OBJECT_PREFIX
+from raylite.protocol.query import Mode, Statement, Value
+from raylite.protocol.sql.tokens import is_empty_sql
+from raylite.protocol.sql.validation import params_fit_statement_cache
+from raylite.runtime.platform.machine import boottime
 
 _VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
 """SQLite steps between deadline checks, about a millisecond. Each check takes the GIL."""

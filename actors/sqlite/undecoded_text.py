@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from raylite.actors.sqlite.apsw_types import Row
-from raylite.policies.query import Value
-from raylite.policies.sql.tokens import statement_type_keyword, strip_trailing_comments
+from raylite.protocol.query import Value
+from raylite.protocol.sql.tokens import statement_type_keyword, strip_trailing_comments
 
 TextDecoder = Callable[[bytes], str]
 

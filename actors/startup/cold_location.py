@@ -11,10 +11,10 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.store import Store
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.policies import limits
-from raylite.policies.errors import NotAllowed, ParameterError, Unavailable
-from raylite.policies.jurisdictions import NO_JURISDICTIONS, parse_jurisdictions
-from raylite.policies.system import SystemRecord
+from raylite.protocol import limits
+from raylite.protocol.errors import NotAllowed, ParameterError, Unavailable
+from raylite.protocol.jurisdictions import NO_JURISDICTIONS, parse_jurisdictions
+from raylite.protocol.system import SystemRecord
 
 COLD_STORAGE_OFF = "off"
 """The address that turns cold storage off."""

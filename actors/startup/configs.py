@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.quorum import Members
-from raylite.policies.system import (
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.quorum import Members
+from raylite.protocol.system import (
     REGISTRY_DATABASE_NAME,
     PrimaryConfig,
     ReplicaConfig,

@@ -16,15 +16,15 @@ from typing import Any, TypeVar
 import msgspec
 
 from raylite.actors.follower.ownership import LOCK_FILE, OWNER_FILE, JournalOwner
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import token_hex
 from raylite.actors.storage.files import RealFileSystem, translate_disk_full
-from raylite.policies import limits
-from raylite.policies.config import Config, config_with_overrides, non_default_settings
-from raylite.policies.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
-from raylite.policies.quorum import Members
-from raylite.policies.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
-from raylite.policies.versions import check_stored_format_version
+from raylite.protocol import limits
+from raylite.protocol.config import Config, config_with_overrides, non_default_settings
+from raylite.protocol.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
+from raylite.protocol.quorum import Members
+from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
+from raylite.protocol.versions import check_stored_format_version
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import token_hex
 
 DecodedJsonT = TypeVar("DecodedJsonT")
 

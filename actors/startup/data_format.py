@@ -9,10 +9,10 @@ from pathlib import Path
 from raylite.actors.cold import encryption, marker
 from raylite.actors.cold.folder_store import open_existing_store
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.policies import limits
-from raylite.policies.errors import Corrupt, NotAllowed, ParameterError, Unavailable, UnsupportedVersion
-from raylite.policies.query import Failure, error_from_failure
-from raylite.policies.quorum import majority
+from raylite.protocol import limits
+from raylite.protocol.errors import Corrupt, NotAllowed, ParameterError, Unavailable, UnsupportedVersion
+from raylite.protocol.query import Failure, error_from_failure
+from raylite.protocol.quorum import majority
 
 
 def check_stored_format_versions(path: Path, cold: str = "") -> None:

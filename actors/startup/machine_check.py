@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import warnings
 
-from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.storage.mounts import network_file_system_type, network_file_system_warning
-from raylite.actors.stream import ports
-from raylite.policies.port_range import MIN_PORTS_IN_RANGE, parse_port_range
-from raylite.policies.system import Settings
+from raylite.protocol.port_range import MIN_PORTS_IN_RANGE, parse_port_range
+from raylite.protocol.system import Settings
+from raylite.runtime.platform.paths import node_data_directory
+from raylite.runtime.stream import ports
 
 
 def check_local_ports_and_disk(settings: Settings, host: str) -> None:

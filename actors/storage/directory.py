@@ -18,12 +18,12 @@ from typing import Final, Self
 import msgspec
 
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.platform import machine, threads
-from raylite.actors.platform.machine import token_hex
 from raylite.actors.storage.files import RealFileSystem, to_storage_full_if_no_space, write_all
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, Error, Unreachable
+from raylite.runtime.platform import machine, threads
+from raylite.runtime.platform.machine import token_hex
 
 DATABASE_FILE_NAME: Final = "database"
 REPLICA_POSITION_FILE_NAME: Final = "marks"

@@ -12,10 +12,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import describe_exception
-from raylite.actors.platform.transfer_files import NO_SPACE_ERRNOS
-from raylite.policies.errors import StorageFull
+from raylite.protocol.errors import StorageFull
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import describe_exception
+from raylite.runtime.platform.transfer_files import NO_SPACE_ERRNOS
 
 _LOCK_RETRY_SECONDS = 0.02
 

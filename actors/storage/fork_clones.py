@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.system import primary_or_replica_directory
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.system import primary_or_replica_directory
 
 
 class ForkClones:

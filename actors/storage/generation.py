@@ -24,12 +24,6 @@ from typing import Final, Self
 
 import msgspec
 
-from raylite.actors.core.chunk import (
-    consecutive_page_runs,
-    decode_pages,
-    encoded_idempotency_records,
-    parse_chunk_metadata,
-)
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.directory import (
     DATABASE_FILE_NAME,
@@ -40,8 +34,14 @@ from raylite.actors.storage.directory import (
 )
 from raylite.actors.storage.files import to_storage_full_if_no_space, write_all
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt, Unreachable
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt, Unreachable
+from raylite.protocol.replication.chunk import (
+    consecutive_page_runs,
+    decode_pages,
+    encoded_idempotency_records,
+    parse_chunk_metadata,
+)
 
 _SQLITE_HEADER_PAGE_COUNT_OFFSET: Final = 28
 

@@ -8,10 +8,10 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from raylite.actors.platform.machine import token_hex
-from raylite.actors.platform.transfer_files import compute_file_digest, translate_temp_file_os_errors
 from raylite.actors.storage.files import write_all
-from raylite.policies.errors import StorageFull
+from raylite.protocol.errors import StorageFull
+from raylite.runtime.platform.machine import token_hex
+from raylite.runtime.platform.transfer_files import compute_file_digest, translate_temp_file_os_errors
 
 
 class ImportExportTempFolder:

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.platform import machine
 from raylite.actors.storage.files import WalFileOperations
 from raylite.actors.storage.wal_checksums import fill_frame_checksums
 from raylite.actors.storage.wal_format import (
@@ -25,7 +24,8 @@ from raylite.actors.storage.wal_format import (
     native_byte_order,
 )
 from raylite.actors.storage.wal_index import WalIndex, WalIndexHeader
-from raylite.policies.errors import Corrupt
+from raylite.protocol.errors import Corrupt
+from raylite.runtime.platform import machine
 
 
 class WalPosition(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from raylite.policies.errors import Corrupt
+from raylite.protocol.errors import Corrupt
 
 PAGE_SIZE: Final = 4096
 _SQLITE_VERSION_NUMBER: Final = 3_045_000

@@ -22,10 +22,10 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from raylite.actors.platform import machine
 from raylite.actors.storage.files import WalFileOperations, to_storage_full_if_no_space
 from raylite.actors.storage.wal_format import PAGE_SIZE, Checksum, checksum, native_byte_order
-from raylite.policies.errors import Corrupt
+from raylite.protocol.errors import Corrupt
+from raylite.runtime.platform import machine
 
 BLOCK_BYTES: Final = 32 << 10
 HEADER_BYTES: Final = 136

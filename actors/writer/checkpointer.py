@@ -10,9 +10,9 @@ from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.service.service import SpawnTaskCallback
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.writer import Writer, WriterState
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Overloaded, StorageFull, Unreachable
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Overloaded, StorageFull, Unreachable
 
 
 class Checkpointer:

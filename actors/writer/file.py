@@ -17,8 +17,6 @@ import msgspec
 
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.idempotency import encode_idempotency_records
-from raylite.actors.platform import machine, operations
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.memory import MemoryBudget
 from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
@@ -30,19 +28,21 @@ from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome, must_store_outcome
 from raylite.actors.writer.wal_reader import WalReader
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import (
     BookmarkError,
     Error,
     KeyForgotten,
     StatementError,
     Unreachable,
 )
-from raylite.policies.query import Query
-from raylite.policies.quorum import Members
-from raylite.policies.status import DatabaseFileCheck
+from raylite.protocol.query import Query
+from raylite.protocol.quorum import Members
+from raylite.protocol.status import DatabaseFileCheck
+from raylite.runtime.platform import machine, operations
+from raylite.runtime.platform.machine import boottime
 
 if TYPE_CHECKING:
     from raylite.actors.writer.page_restore import PageRestorer

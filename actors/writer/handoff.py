@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 
 from raylite.actors.core.entry_writer import NewlyWrittenChunk
 from raylite.actors.core.leader import Leader
-from raylite.actors.platform import machine
-from raylite.policies import limits
+from raylite.protocol import limits
+from raylite.runtime.platform import machine
 
 
 class LogChunkHandoffQueue:

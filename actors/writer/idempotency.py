@@ -9,15 +9,15 @@ import msgspec
 
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import estimate_row_bytes
-from raylite.policies import errors
-from raylite.policies.errors import (
+from raylite.protocol import errors
+from raylite.protocol.errors import (
     Corrupt,
     OutcomeNotKept,
     TransactionLost,
     Unavailable,
 )
-from raylite.policies.limits import OUTCOME_BYTES
-from raylite.policies.query import Rows, check_value_types
+from raylite.protocol.limits import OUTCOME_BYTES
+from raylite.protocol.query import Rows, check_value_types
 
 _ERRORS_RETRYABLE_ON_NEW_PRIMARY: Final = (Corrupt, Unavailable)
 """Errors that are due to this primary and not to the query, so that another primary may still run the query."""

@@ -10,14 +10,14 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import ClassVar, Protocol
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import ScheduledRequest
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.actors.stream.connection import Connection
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error
-from raylite.policies.query import Failure, Mode, Query
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error
+from raylite.protocol.query import Failure, Mode, Query
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.stream.connection import Connection
 
 RequeueWaitingJobsCallback = Callable[[Error | None], None]
 """A callback that resumes write jobs that waited for a resource, such as a process to run their functions in.

@@ -13,7 +13,6 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealWalFileOperations, require_free_space
 from raylite.actors.storage.page_set import PageSet
@@ -27,6 +26,7 @@ from raylite.actors.storage.wal_format import (
     frame_offset,
 )
 from raylite.actors.storage.wal_index import WalIndex
+from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _SCHEMA_COOKIE: Final = slice(40, 44)
 _LOCK_BYTE_PAGE: Final = (1 << 30) // PAGE_SIZE + 1

@@ -9,9 +9,9 @@ from raylite.actors.sqlite.authorizer import may_use_statement_cache
 from raylite.actors.sqlite.execution import GroupCommitRolledBack
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import GroupCommit, RequeueWaitingJobsCallback, WriteJob
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.query import Mode, Query
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.query import Mode, Query
 
 _QUERY_MODES_ALLOWING_GROUP_COMMIT: Final = (Mode.RUN, Mode.BATCH)
 

@@ -6,16 +6,16 @@ import asyncio
 
 import msgspec
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.stream.connection import Connection
 from raylite.actors.writer.jobs import InteractiveTransaction, TransactionState, WriteJob
 from raylite.actors.writer.writer import Writer
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import Error, TransactionLost
-from raylite.policies.lru import BoundedStringKeyCache
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Error, TransactionLost
+from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.stream.connection import Connection
 
 _UNKNOWN_TRANSACTION_REASON = (
     "the current primary has no record of the transaction, probably because of a failover"

@@ -24,7 +24,7 @@ from raylite.actors.storage.wal_format import (
     WalHeader,
     frame_offset,
 )
-from raylite.policies.errors import Corrupt
+from raylite.protocol.errors import Corrupt
 
 
 class WalCommit(msgspec.Struct, frozen=True):

@@ -14,7 +14,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol, TypeVar
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.job import ThreadJob, wait_until
 from raylite.actors.scheduler.request import (
     SEE_QUERIES_COMMAND_HINT,
@@ -28,9 +27,10 @@ from raylite.actors.scheduler.workers import DatabaseWorkerThreads, resolve_futu
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.jobs import GroupCommit, InteractiveTransaction, WriteJob
-from raylite.policies import limits
-from raylite.policies.errors import Error, OutcomeUnknown, Overloaded, TransactionLost, Unreachable
-from raylite.policies.query import Mode, SpeculativeQuery
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, OutcomeUnknown, Overloaded, TransactionLost, Unreachable
+from raylite.protocol.query import Mode, SpeculativeQuery
+from raylite.runtime.platform.machine import boottime
 
 _ResultT = TypeVar("_ResultT")
 

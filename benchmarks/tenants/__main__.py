@@ -33,9 +33,9 @@ from benchmarks.tenants.fleet import (
     timed_ms,
 )
 from raylite.actors.cluster import ray_calls
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.router.client.admin import fetch_actor_statuses
-from raylite.router.execution.background import background
+from raylite.client.admin import fetch_actor_statuses
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.router.background import background
 
 REGIONS = ("enam", "weur", "apac")
 FEW = 100

@@ -17,7 +17,7 @@ import raylite
 from benchmarks.tenants.fleet import PATTERN, TIMEOUT_SECONDS, for_each, query, registry, timed_ms
 from raylite.actors.cluster import ray_calls
 from raylite.actors.host.host import Host
-from raylite.actors.ports.rpc import make_actor_proxy
+from raylite.runtime.ports.rpc import make_actor_proxy
 
 IN_USE = 4
 ENDLESS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT {} FROM n"
@@ -91,7 +91,7 @@ async def interrupted_migration(folder: Path, names: Sequence[str]) -> dict[str,
     (migrations / "0001_notes.sql").write_text("CREATE TABLE notes (n); INSERT INTO notes VALUES (1);")
     command = (
         "-m",
-        "raylite.router.cli.main",
+        "raylite.cli.main",
         "migrations",
         "apply",
         PATTERN,

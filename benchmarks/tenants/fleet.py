@@ -12,10 +12,10 @@ from typing import TypeVar
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.actors.ports.rpc import make_actor_proxy
 from raylite.actors.registry.registry import Registry
-from raylite.policies.system import REGISTRY_ACTOR_NAME
-from raylite.router.cli.lifecycle.cluster import descendant_pids
+from raylite.cli.lifecycle.cluster import descendant_pids
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.runtime.ports.rpc import make_actor_proxy
 
 T = TypeVar("T")
 

@@ -6,9 +6,9 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from raylite.policies.errors import InvalidName
 from raylite.policies.placement.storage_nodes import nodes_for_non_follower_actors
-from raylite.policies.system import Node, NodeSuitability
+from raylite.protocol.errors import InvalidName
+from raylite.protocol.system import Node, NodeSuitability
 
 
 class NodeIdentifiers(msgspec.Struct, frozen=True):

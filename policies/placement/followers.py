@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from itertools import count
 
-from raylite.policies.errors import InvalidName
-from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
-from raylite.policies.quorum import majority
-from raylite.policies.regions import BUILT_IN_REGIONS, Regions
-from raylite.policies.system import FollowerLocation, Node, NodeSuitability, follower_actor_name
+from raylite.protocol.errors import InvalidName
+from raylite.protocol.limits import FOLLOWER_NODES, FOLLOWERS
+from raylite.protocol.quorum import majority
+from raylite.protocol.regions import BUILT_IN_REGIONS, Regions
+from raylite.protocol.system import FollowerLocation, Node, NodeSuitability, follower_actor_name
 
 
 def node_failure_domain(site: FollowerLocation) -> tuple[str, ...]:

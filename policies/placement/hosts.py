@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.config import Config
-from raylite.policies.hosting import PlacementMode
+from raylite.protocol.config import Config
+from raylite.protocol.hosting import PlacementMode
 
 GUESTS_PER_HOST_BEFORE_SCALE_OUT: Final = 64
 """Number of primaries and replicas that every shared host of a region must run before another host starts.

@@ -7,20 +7,20 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.config import check_setting
-from raylite.policies.errors import NotAllowed, ParameterError
-from raylite.policies.jurisdictions import find_jurisdiction
-from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
-from raylite.policies.names import checked_region_name
 from raylite.policies.placement.followers import (
     FAILURE_DOMAIN_KEY_FUNCTIONS,
     choose_followers,
     tolerated_failure_domain_losses,
 )
-from raylite.policies.regions import Regions
-from raylite.policies.status import Survival
-from raylite.policies.system import FollowerLocation, Settings
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.config import check_setting
+from raylite.protocol.errors import NotAllowed, ParameterError
+from raylite.protocol.jurisdictions import find_jurisdiction
+from raylite.protocol.limits import FOLLOWER_NODES, FOLLOWERS
+from raylite.protocol.names import checked_region_name
+from raylite.protocol.regions import Regions
+from raylite.protocol.status import Survival
+from raylite.protocol.system import FollowerLocation, Settings
 
 REGIONAL: Final = "region"
 

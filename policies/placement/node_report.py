@@ -7,13 +7,13 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.storage_nodes import (
     MAX_FOLLOWER_SPREAD_REQUEST,
     nodes_eligible_for_followers,
     nodes_for_new_followers,
 )
-from raylite.policies.system import STORAGE_NODE_LABEL, FollowerNodeCountTarget, Node, NodeSuitability
+from raylite.protocol.limits import FOLLOWERS
+from raylite.protocol.system import STORAGE_NODE_LABEL, FollowerNodeCountTarget, Node, NodeSuitability
 
 
 class HeldNode(msgspec.Struct, frozen=True):

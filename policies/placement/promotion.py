@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.system import database_of_actor
+from raylite.protocol.system import database_of_actor
 
 BUSY_THRESHOLD_QUERIES_PER_SECOND: Final = 20.0
 """The query rate from which a hosted database counts as busy. Below it, a dedicated process gains nothing."""

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from raylite.policies.errors import InvalidName
-from raylite.policies.names import checked_region_name
+from raylite.protocol.errors import InvalidName
+from raylite.protocol.names import checked_region_name
 
 
 class ReplicationMode(enum.StrEnum):

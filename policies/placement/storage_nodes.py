@@ -12,9 +12,9 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
-from raylite.policies.quorum import majority
-from raylite.policies.system import REGION_OF_UNLABELLED_NODES, FollowerNodeCountTarget, Node, NodeSuitability
+from raylite.protocol.limits import FOLLOWER_NODES, FOLLOWERS
+from raylite.protocol.quorum import majority
+from raylite.protocol.system import REGION_OF_UNLABELLED_NODES, FollowerNodeCountTarget, Node, NodeSuitability
 
 _MAX_SPARE_FOLLOWER_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
 """The number of extra nodes that raylite may start followers on, to replace followers that fail on live nodes."""

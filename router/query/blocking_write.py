@@ -6,16 +6,16 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from raylite.actors.platform.executor import run_in_daemon_thread
-from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.signals import is_from_signal_handler
-from raylite.policies import limits
-from raylite.policies.errors import Error, NoReply
-from raylite.policies.query import Answer, Failure, Mode, Query
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NoReply
+from raylite.protocol.query import Answer, Failure, Mode, Query
 from raylite.router.query import calling_thread
 from raylite.router.query.ports import BlockingSocket, DatabaseRoute, QueryReply
 from raylite.router.query.request import DatabaseRoutingState
 from raylite.router.query.write import RevocableWritePermit, WriteRequest
+from raylite.runtime.platform.executor import run_in_daemon_thread
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.signals import is_from_signal_handler
 
 BLOCKING_WRITE_MODES: Final = frozenset((Mode.RUN, Mode.BATCH, Mode.COMMIT))
 """The kinds of query that are usually short, and whose outcome can be resolved after an interrupt."""

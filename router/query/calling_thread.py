@@ -13,7 +13,7 @@ import threading
 import types
 from collections.abc import Callable, Generator
 
-from raylite.actors.platform.signals import reraise_if_from_signal_handler
+from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 
 class Interrupt(BaseException):

@@ -7,16 +7,16 @@ import contextlib
 from itertools import count
 from typing import Final
 
-from raylite.policies import limits
-from raylite.policies.cursor import (
+from raylite.protocol import limits
+from raylite.protocol.cursor import (
     CloseCursorRequest,
     CursorBatch,
     CursorKeepaliveRequest,
     CursorRequest,
     FetchCursorBatchRequest,
 )
-from raylite.policies.errors import CursorLost, Error, LimitExceeded, OutcomeUnknown, Unavailable
-from raylite.policies.query import error_from_failure
+from raylite.protocol.errors import CursorLost, Error, LimitExceeded, OutcomeUnknown, Unavailable
+from raylite.protocol.query import error_from_failure
 from raylite.router.query.request import CLIENT_SHUTDOWN_MESSAGE
 from raylite.router.query.router import Router
 

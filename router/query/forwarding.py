@@ -6,8 +6,8 @@ have used other gateways. The client therefore keeps every decision about the id
 
 from __future__ import annotations
 
-from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Query
 from raylite.policies.retry import WriteAttemptState
+from raylite.protocol.query import RESEND_AS_WRITE_RESPONSE, Query
 from raylite.router.query.read import ReadRequest
 from raylite.router.query.request import DatabaseRoutingState, QueryRequest
 from raylite.router.query.write import WriteRequest

@@ -8,10 +8,10 @@ from typing import Protocol
 
 import msgspec
 
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Query, Rows
 from raylite.policies.routing import Candidate, RoutingPolicy
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.features.transfer import TransferReply, TransferRequest
+from raylite.protocol.query import Answer, Failure, Query, Rows
 
 
 class DatabaseRoute(msgspec.Struct, frozen=True):

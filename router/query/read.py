@@ -14,12 +14,9 @@ from itertools import count
 
 import msgspec
 
-from raylite.actors.platform import machine, tracing
-from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.signals import reraise_if_from_signal_handler
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import (
     Cancelled,
     Corrupt,
     Error,
@@ -28,7 +25,7 @@ from raylite.policies.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from raylite.policies.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Query, error_from_failure
+from raylite.protocol.query import RESEND_AS_WRITE_RESPONSE, Answer, Failure, Query, error_from_failure
 from raylite.router.query.ports import DatabaseRoute, QueryReply
 from raylite.router.query.request import (
     CLIENT_SHUTDOWN_MESSAGE,
@@ -39,6 +36,9 @@ from raylite.router.query.request import (
     query_id_counter,
 )
 from raylite.router.query.write import RevocableWritePermit, WriteRequest
+from raylite.runtime.platform import machine, tracing
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
 
 def try_read_on_calling_thread(

@@ -14,11 +14,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from raylite.actors.platform import machine, tracing
-from raylite.actors.platform.machine import boottime
-from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.errors import (
     DatabaseNotFound,
     Error,
     Interrupted,
@@ -28,10 +26,12 @@ from raylite.policies.errors import (
     Unavailable,
     Unreachable,
 )
-from raylite.policies.query import Answer, Failure, Query
-from raylite.policies.sql.hints import FastStatementCache
+from raylite.protocol.query import Answer, Failure, Query
+from raylite.protocol.sql.hints import FastStatementCache
 from raylite.router.query import calling_thread
 from raylite.router.query.ports import DatabaseRoute, QueryReply, RouteDirectory, Transport
+from raylite.runtime.platform import machine, tracing
+from raylite.runtime.platform.machine import boottime
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span

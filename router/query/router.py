@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.query import Query
-from raylite.policies.sql.hints import FastStatementCache, looks_like_read
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.features.transfer import TransferReply, TransferRequest
+from raylite.protocol.query import Query
+from raylite.protocol.sql.hints import FastStatementCache, looks_like_read
 from raylite.router.query import calling_thread
 from raylite.router.query.blocking_write import BLOCKING_WRITE_MODES, BlockingWriteRequest
 from raylite.router.query.forwarding import ForwardedRead, ForwardedWrite

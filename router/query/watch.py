@@ -11,13 +11,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime
-from raylite.policies import limits
-from raylite.policies.errors import NoQuorum, Overloaded, Unreachable
-from raylite.policies.query import Answer, LongPollOptions, Mode, Query, error_from_failure
+from raylite.protocol import limits
+from raylite.protocol.errors import NoQuorum, Overloaded, Unreachable
+from raylite.protocol.query import Answer, LongPollOptions, Mode, Query, error_from_failure
 from raylite.router.query.request import RETRY_BACKOFF
 from raylite.router.query.router import Router
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
 
 _TRANSIENT_ERRORS: Final = (NoQuorum, Overloaded, Unreachable)
 

@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.platform import machine
-from raylite.policies.errors import (
+from raylite.policies.retry import WriteAttemptEvent, WriteAttemptState
+from raylite.protocol.errors import (
     Cancelled,
     Error,
     FunctionError,
@@ -32,8 +32,7 @@ from raylite.policies.errors import (
     StatementError,
     TransactionLost,
 )
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode, Query, error_from_failure
-from raylite.policies.retry import WriteAttemptEvent, WriteAttemptState
+from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES, Answer, Failure, Mode, Query, error_from_failure
 from raylite.router.query.ports import DatabaseRoute
 from raylite.router.query.request import (
     CLIENT_SHUTDOWN_MESSAGE,
@@ -42,6 +41,7 @@ from raylite.router.query.request import (
     QueryRequest,
     query_id_counter,
 )
+from raylite.runtime.platform import machine
 
 NON_RETRYABLE_WRITE_ERRORS: Final = (
     StatementError,

@@ -7,7 +7,7 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from raylite.policies.errors import ParameterError
+from raylite.protocol.errors import ParameterError
 
 URL_VARIABLE: Final = "RAYLITE_URL"
 TOKEN_VARIABLE: Final = "RAYLITE_TOKEN"

@@ -13,11 +13,11 @@ from weakref import WeakValueDictionary
 
 import aiohttp
 
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.versions import RELEASE
-from raylite.router.execution.background import background
-from raylite.router.execution.exit_order import register_exit_handler
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.versions import RELEASE
+from raylite.router.background import background
+from raylite.router.exit_order import register_exit_handler
 
 
 class HttpConnections:

@@ -13,15 +13,15 @@ from urllib.request import getproxies, proxy_bypass
 import aiohttp
 import msgspec
 
-from raylite.actors.platform.machine import boottime
-from raylite.policies import limits
-from raylite.policies.errors import Error, LimitExceeded, NoReply, ParameterError, Unauthorized, Unreachable
-from raylite.policies.hrana.errors import REJECTED_CODE, ErrorDetails
-from raylite.policies.hrana.extension import ExtensionRequest, ExtensionResponse
-from raylite.policies.hrana.messages import Close
-from raylite.policies.hrana.values import json_decoder
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, LimitExceeded, NoReply, ParameterError, Unauthorized, Unreachable
+from raylite.protocol.hrana.errors import REJECTED_CODE, ErrorDetails
+from raylite.protocol.hrana.extension import ExtensionRequest, ExtensionResponse
+from raylite.protocol.hrana.messages import Close
+from raylite.protocol.hrana.values import json_decoder
 from raylite.router.remote.address import TOKEN_VARIABLE
 from raylite.router.remote.connections import HttpConnections
+from raylite.runtime.platform.machine import boottime
 
 ResultT = TypeVar("ResultT")
 

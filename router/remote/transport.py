@@ -10,10 +10,9 @@ from typing import Self, TypeVar, cast
 
 import msgspec
 
-from raylite.actors.platform.machine import boottime
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import (
     DatabaseNotFound,
     Error,
     Invalid,
@@ -22,10 +21,10 @@ from raylite.policies.errors import (
     TransactionLost,
     Unreachable,
 )
-from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.hrana import extension as x
-from raylite.policies.hrana.errors import ErrorDetails
-from raylite.policies.query import (
+from raylite.protocol.features.transfer import TransferReply, TransferRequest
+from raylite.protocol.hrana import extension as x
+from raylite.protocol.hrana.errors import ErrorDetails
+from raylite.protocol.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
@@ -40,6 +39,7 @@ from raylite.router.query.router import Router
 from raylite.router.remote.address import DatabaseUrl
 from raylite.router.remote.connections import HttpConnections
 from raylite.router.remote.gateway import GatewayClient, retry_read
+from raylite.runtime.platform.machine import boottime
 
 ResponseT = TypeVar("ResponseT")
 

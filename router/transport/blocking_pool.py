@@ -6,9 +6,9 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 
-from raylite.actors.stream.blocking import BlockingConnection
-from raylite.policies import limits
-from raylite.policies.query import Answer, Failure, Query
+from raylite.protocol import limits
+from raylite.protocol.query import Answer, Failure, Query
+from raylite.runtime.stream.blocking import BlockingConnection
 
 
 class BlockingConnectionPool:

@@ -8,15 +8,11 @@ import os
 from collections.abc import Sequence
 from typing import cast
 
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.ports.rpc import is_actor_not_running_error, route_calls_through_host
-from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
-from raylite.actors.stream.connection import Connection
-from raylite.policies import limits
-from raylite.policies.errors import Error, NoReply, NotAllowed, Unreachable
-from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Query, error_from_failure
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NoReply, NotAllowed, Unreachable
+from raylite.protocol.features.transfer import TransferReply, TransferRequest
+from raylite.protocol.query import Answer, Failure, Query, error_from_failure
+from raylite.protocol.system import Settings
 from raylite.router import backends
 from raylite.router.query.ports import BlockingSocket, DatabaseRoute
 from raylite.router.transport.connections import ConnectionPool
@@ -24,6 +20,10 @@ from raylite.router.transport.local_replicas import LocalReplicaReaders
 from raylite.router.transport.replica_requests import ReplicaStartRequester
 from raylite.router.transport.route_cache import RouteCache
 from raylite.router.transport.routing_table import RoutingTableWatcher
+from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.rpc import is_actor_not_running_error, route_calls_through_host
+from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
+from raylite.runtime.stream.connection import Connection
 
 USED_AFTER_FORK_ERROR_ARGS = (
     "using raylite in a child process forked from an already connected process",

@@ -6,11 +6,11 @@ import asyncio
 from collections import OrderedDict
 from typing import Final
 
-from raylite.actors.platform.machine import boottime
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection, ReplyCallback
-from raylite.policies import limits
-from raylite.policies.query import Mode, Query
+from raylite.protocol import limits
+from raylite.protocol.query import Mode, Query
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import Connection, ReplyCallback
 
 MAX_OPEN_CHANNELS: Final = 1024
 """The number of channels to hosted actors above which a client closes idle ones.

@@ -6,25 +6,25 @@ import asyncio
 import os
 from functools import cached_property, partial
 
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.stream.blocking import BlockingConnection
-from raylite.actors.stream.connection import Connection, WriteBatcher
-from raylite.actors.stream.group import LocalActorConnectionContext
-from raylite.actors.stream.handshake import CLIENT_NAME_PREFIX, Endpoint, Identity, tls_from_environment
-from raylite.actors.stream.multiplexed_socket import MultiplexedSocket
-from raylite.actors.stream.server import (
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.system import Settings
+from raylite.router.transport.blocking_pool import BlockingConnectionPool, BorrowedConnection
+from raylite.router.transport.channels import HostedActorConnection, MultiplexedChannelCache
+from raylite.router.transport.latency import RoundTripSamples, ping_until_closed
+from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.stream.blocking import BlockingConnection
+from raylite.runtime.stream.connection import Connection, WriteBatcher
+from raylite.runtime.stream.group import LocalActorConnectionContext
+from raylite.runtime.stream.handshake import CLIENT_NAME_PREFIX, Endpoint, Identity, tls_from_environment
+from raylite.runtime.stream.multiplexed_socket import MultiplexedSocket
+from raylite.runtime.stream.server import (
     connect,
     reject_all_requests,
     report_crash_to_event_loop,
     simulated_region_delay,
 )
-from raylite.actors.stream.socket_pool import MultiplexedSocketPool
-from raylite.policies import limits
-from raylite.policies.errors import Error, Unreachable
-from raylite.policies.system import Settings
-from raylite.router.transport.blocking_pool import BlockingConnectionPool, BorrowedConnection
-from raylite.router.transport.channels import HostedActorConnection, MultiplexedChannelCache
-from raylite.router.transport.latency import RoundTripSamples, ping_until_closed
+from raylite.runtime.stream.socket_pool import MultiplexedSocketPool
 
 
 class ConnectionPool:

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from itertools import count
 from typing import Final, Protocol
 
-from raylite.actors.platform import machine
-from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.runtime.platform import machine
 
 PING_INTERVAL_BACKOFF = Backoff(0.1, limits.PEER_UNRESPONSIVE_SECONDS)
 """The growing intervals between pings to an actor.

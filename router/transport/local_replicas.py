@@ -7,18 +7,18 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.paths import node_data_directory
-from raylite.actors.ports.client import ReplicaFileReader
-from raylite.actors.ports.rpc import ActorMethodCaller
-from raylite.policies import limits
-from raylite.policies.catalogue import ActorPlacement
-from raylite.policies.lru import BoundedStringKeyCache
-from raylite.policies.system import Settings, primary_or_replica_directory
+from raylite.protocol import limits
+from raylite.protocol.catalogue import ActorPlacement
+from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.protocol.system import Settings, primary_or_replica_directory
 from raylite.router import backends
 from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport.read_reports import InProcessReadReporter
 from raylite.router.transport.routing_table import RoutingTableWatcher
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.paths import node_data_directory
+from raylite.runtime.ports.client import ReplicaFileReader
+from raylite.runtime.ports.rpc import ActorMethodCaller
 
 _MAX_CACHED_REPLICA_LOOKUPS: Final = 1024
 """The maximum number of databases for which the lookup of a replica on this node is cached.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raylite.policies.catalogue import ActorPlacement
-from raylite.policies.lru import BoundedStringKeyCache
+from raylite.protocol.catalogue import ActorPlacement
+from raylite.protocol.lru import BoundedStringKeyCache
 
 MAX_REGISTRY_LOOKUP_BURST: Final = 8
 """The capacity of the token bucket that limits the registry lookups caused by one failing host or actor."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from raylite.actors.ports.client import ReplicaFileReader
-from raylite.actors.ports.rpc import ActorMethodCaller
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.read_counts import MIN_REPORT_INTERVAL_SECONDS
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.read_counts import MIN_REPORT_INTERVAL_SECONDS
+from raylite.runtime.ports.client import ReplicaFileReader
+from raylite.runtime.ports.rpc import ActorMethodCaller
 
 
 class InProcessReadReporter:

@@ -7,15 +7,15 @@ import contextlib
 import math
 from typing import Final
 
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.rpc import ActorMethodCaller
-from raylite.policies.catalogue import RouteEntry
-from raylite.policies.errors import Error
-from raylite.policies.lru import BoundedStringKeyCache
-from raylite.policies.regions import Regions
-from raylite.policies.routes import MAX_CACHED_ROUTES_PER_CLIENT, replicas_and_primary
-from raylite.policies.system import REGISTRY_ACTOR_NAME
+from raylite.protocol.catalogue import RouteEntry
+from raylite.protocol.errors import Error
+from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.protocol.regions import Regions
+from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT, replicas_and_primary
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 from raylite.router.query.ports import DatabaseRoute
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.rpc import ActorMethodCaller
 
 MAX_REPLICA_STARTS_IN_FLIGHT: Final = 16
 """The maximum number of concurrent requests to start on-demand replicas.

@@ -6,11 +6,11 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 
-from raylite.policies.catalogue import ActorPlacement, RouteEntry
-from raylite.policies.regions import Regions
-from raylite.policies.routes import actor_health_until_first_report, replicas_and_primary
 from raylite.policies.routing import Candidate
-from raylite.policies.status import ActorHealth
+from raylite.protocol.catalogue import ActorPlacement, RouteEntry
+from raylite.protocol.regions import Regions
+from raylite.protocol.routes import actor_health_until_first_report, replicas_and_primary
+from raylite.protocol.status import ActorHealth
 from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport.latency import RoundTripSamples
 from raylite.router.transport.replica_requests import on_demand_replica_region

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import Final
 
-from raylite.actors.ports.actors import RoutingActorMethods
-from raylite.actors.ports.rpc import ActorMethodCaller, make_actor_proxy
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.routes import RouteChanges
-from raylite.policies.system import ROUTING_ACTOR_NAME
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.routes import RouteChanges
+from raylite.protocol.system import ROUTING_ACTOR_NAME
+from raylite.runtime.ports.actors import RoutingActorMethods
+from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
 
 SUBSCRIPTION_BATCH_DELAY_SECONDS: Final = 0.05
 """The delay before subscribing to new databases, so that it does not compete with a database's first query."""

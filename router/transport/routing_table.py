@@ -17,17 +17,17 @@ from typing import Any, Final, cast
 
 import cloudpickle
 
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.policies import limits
-from raylite.policies.catalogue import ActorPlacement, DatabaseEntry, RouteEntry
-from raylite.policies.errors import DatabaseNotFound, Error, Unavailable, Unreachable
-from raylite.policies.routes import MAX_CACHED_ROUTES_PER_CLIENT, RouteChanges, replicas_and_primary
 from raylite.policies.routing import Nearest, RoutingPolicy
-from raylite.policies.status import ActorHealth
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.catalogue import ActorPlacement, DatabaseEntry, RouteEntry
+from raylite.protocol.errors import DatabaseNotFound, Error, Unavailable, Unreachable
+from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT, RouteChanges, replicas_and_primary
+from raylite.protocol.status import ActorHealth
+from raylite.protocol.system import Settings
 from raylite.router import backends
 from raylite.router.transport.lookup_budget import RegistryLookupBudget
 from raylite.router.transport.route_feed import RouteSubscription
+from raylite.runtime.ports.peers import PeerActorClient
 
 PREFER_REGISTRY_ROUTE_SECONDS: Final = 2.0
 """How long after a registry response a different route from the routing actor is suspected of being stale.

@@ -14,7 +14,7 @@ import pytest
 
 if TYPE_CHECKING:
     import raylite
-    from raylite.router.client.api import Running
+    from raylite.client.api import Running
 
 _numbers = count(1)
 
@@ -44,7 +44,7 @@ def raylite_db(raylite_systems: list[Running]) -> Iterator[raylite.Database]:
         ```
     """
     import raylite  # noqa: PLC0415 - see above
-    from raylite.router.client.api import delete_database  # noqa: PLC0415 - see above
+    from raylite.client.api import delete_database  # noqa: PLC0415 - see above
 
     # A test may have ended the last one by `raylite.shutdown()`.
     if not (raylite_systems and raylite_systems[-1].lives):

@@ -43,19 +43,11 @@ from raylite.errors import (
     UnsupportedVersion,
 )
 from raylite.policies import routing as _routing  # noqa: F401 - programs write `raylite.policies.routing.NAME`
-from raylite.policies.versions import RELEASE
-from raylite.router.execution import exit_order as _exit_order  # noqa: F401 - it takes its place in `atexit` now
+from raylite.protocol.versions import RELEASE
+from raylite.router import exit_order as _exit_order  # noqa: F401 - it takes its place in `atexit` now
 
 if TYPE_CHECKING:
-    from raylite.policies.config import Config
-    from raylite.policies.database_limits import DatabaseLimits
-    from raylite.policies.features.vectors import VectorIndex
-    from raylite.policies.placement.node_report import HeldNode, NodeReport
-    from raylite.policies.status import DrainStatus, Restored, Survival, TimeSpan, Verified
-    from raylite.router.admin.draining import drain_node, undrain_node
-    from raylite.router.admin.held_nodes import held_nodes
-    from raylite.router.admin.routing_policy import set_routing_policy
-    from raylite.router.client.api import (
+    from raylite.client.api import (
         connect,
         connect_async,
         delete_database,
@@ -64,34 +56,42 @@ if TYPE_CHECKING:
         local,
         shutdown,
     )
-    from raylite.router.client.database import AsyncDatabase, DatabaseInfo
-    from raylite.router.client.sessions import AsyncSession, AsyncTransaction
-    from raylite.router.client.statements import AsyncPast, AsyncStatement
-    from raylite.router.client.sync import Database, Past, Session, Statement, Transaction
-    from raylite.router.client.usage import usage
-    from raylite.router.execution.cursors import AsyncRowStream, RowStream
-    from raylite.router.execution.records import Record
-    from raylite.router.execution.results import Meta, Result, Timings
-    from raylite.router.features.feed.reader import Change
-    from raylite.router.features.feed.settings import FeedInfo
-    from raylite.router.features.feed.snapshot import AsyncSnapshot, Snapshot
-    from raylite.router.features.feed.streams import AsyncChanges, Changes
-    from raylite.router.features.files.tables.options import Loaded
-    from raylite.router.features.files.transfer.common import Exported, ImportedFile, Step
-    from raylite.router.features.live.queries import AsyncLiveQuery, LiveQuery, LiveResult
-    from raylite.router.features.usage.report import StatementUsage, Usage, UsageCounts, UsageHour
-    from raylite.router.ray_data.query_all import query_all
-    from raylite.router.ray_data.read_sql import read_sql
-    from raylite.router.ray_data.write_dataset import write_dataset
+    from raylite.client.database import AsyncDatabase, DatabaseInfo
+    from raylite.client.execution.cursors import AsyncRowStream, RowStream
+    from raylite.client.execution.records import Record
+    from raylite.client.execution.results import Meta, Result, Timings
+    from raylite.client.features.feed.reader import Change
+    from raylite.client.features.feed.settings import FeedInfo
+    from raylite.client.features.feed.snapshot import AsyncSnapshot, Snapshot
+    from raylite.client.features.feed.streams import AsyncChanges, Changes
+    from raylite.client.features.live.queries import AsyncLiveQuery, LiveQuery, LiveResult
+    from raylite.client.features.usage.report import StatementUsage, Usage, UsageCounts, UsageHour
+    from raylite.client.sessions import AsyncSession, AsyncTransaction
+    from raylite.client.statements import AsyncPast, AsyncStatement
+    from raylite.client.sync import Database, Past, Session, Statement, Transaction
+    from raylite.client.system.draining import drain_node, undrain_node
+    from raylite.client.system.held_nodes import held_nodes
+    from raylite.client.system.routing_policy import set_routing_policy
+    from raylite.client.usage import usage
+    from raylite.files.tables.options import Loaded
+    from raylite.files.transfers import Exported, ImportedFile, Step
+    from raylite.integrations.ray_data.query_all import query_all
+    from raylite.integrations.ray_data.read_sql import read_sql
+    from raylite.integrations.ray_data.write_dataset import write_dataset
+    from raylite.policies.placement.node_report import HeldNode, NodeReport
+    from raylite.protocol.config import Config
+    from raylite.protocol.database_limits import DatabaseLimits
+    from raylite.protocol.features.vectors import VectorIndex
+    from raylite.protocol.status import DrainStatus, Restored, Survival, TimeSpan, Verified
 
 # These names are imported on first use, so that `import raylite` and `raylite --help` do not pay for importing Ray.
 _LAZY: Final = {
-    "policies.config": ("Config",),
-    "policies.database_limits": ("DatabaseLimits",),
+    "protocol.config": ("Config",),
+    "protocol.database_limits": ("DatabaseLimits",),
     "policies.placement.node_report": ("HeldNode", "NodeReport"),
-    "policies.status": ("DrainStatus", "Restored", "Survival", "TimeSpan", "Verified"),
-    "policies.features.vectors": ("VectorIndex",),
-    "router.client.api": (
+    "protocol.status": ("DrainStatus", "Restored", "Survival", "TimeSpan", "Verified"),
+    "protocol.features.vectors": ("VectorIndex",),
+    "client.api": (
         "connect",
         "connect_async",
         "delete_database",
@@ -100,28 +100,28 @@ _LAZY: Final = {
         "local",
         "shutdown",
     ),
-    "router.execution.cursors": ("AsyncRowStream", "RowStream"),
-    "router.client.database": ("AsyncDatabase", "DatabaseInfo"),
-    "router.admin.draining": ("drain_node", "undrain_node"),
-    "router.admin.held_nodes": ("held_nodes",),
-    "router.admin.routing_policy": ("set_routing_policy",),
-    "router.features.live.queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
-    "router.features.feed.settings": ("FeedInfo",),
-    "router.features.feed.reader": ("Change",),
-    "router.features.feed.snapshot": ("AsyncSnapshot", "Snapshot"),
-    "router.features.feed.streams": ("AsyncChanges", "Changes"),
-    "router.client.usage": ("usage",),
-    "router.features.usage.report": ("StatementUsage", "Usage", "UsageCounts", "UsageHour"),
-    "router.execution.records": ("Record",),
-    "router.execution.results": ("Meta", "Result", "Timings"),
-    "router.client.sessions": ("AsyncSession", "AsyncTransaction"),
-    "router.client.statements": ("AsyncPast", "AsyncStatement"),
-    "router.client.sync": ("Database", "Past", "Session", "Statement", "Transaction"),
-    "router.ray_data.query_all": ("query_all",),
-    "router.ray_data.read_sql": ("read_sql",),
-    "router.ray_data.write_dataset": ("write_dataset",),
-    "router.features.files.tables.options": ("Loaded",),
-    "router.features.files.transfer.common": ("Exported", "ImportedFile", "Step"),
+    "client.execution.cursors": ("AsyncRowStream", "RowStream"),
+    "client.database": ("AsyncDatabase", "DatabaseInfo"),
+    "client.system.draining": ("drain_node", "undrain_node"),
+    "client.system.held_nodes": ("held_nodes",),
+    "client.system.routing_policy": ("set_routing_policy",),
+    "client.features.live.queries": ("AsyncLiveQuery", "LiveQuery", "LiveResult"),
+    "client.features.feed.settings": ("FeedInfo",),
+    "client.features.feed.reader": ("Change",),
+    "client.features.feed.snapshot": ("AsyncSnapshot", "Snapshot"),
+    "client.features.feed.streams": ("AsyncChanges", "Changes"),
+    "client.usage": ("usage",),
+    "client.features.usage.report": ("StatementUsage", "Usage", "UsageCounts", "UsageHour"),
+    "client.execution.records": ("Record",),
+    "client.execution.results": ("Meta", "Result", "Timings"),
+    "client.sessions": ("AsyncSession", "AsyncTransaction"),
+    "client.statements": ("AsyncPast", "AsyncStatement"),
+    "client.sync": ("Database", "Past", "Session", "Statement", "Transaction"),
+    "integrations.ray_data.query_all": ("query_all",),
+    "integrations.ray_data.read_sql": ("read_sql",),
+    "integrations.ray_data.write_dataset": ("write_dataset",),
+    "files.tables.options": ("Loaded",),
+    "files.transfers": ("Exported", "ImportedFile", "Step"),
 }
 
 __version__ = RELEASE

@@ -4,9 +4,9 @@ from typing import Final
 
 import apsw
 
-from raylite.router.dbapi.connecting import connect
-from raylite.router.dbapi.connection import LEGACY_TRANSACTION_CONTROL, Connection, Cursor
-from raylite.router.dbapi.errors import (
+from raylite.integrations.dbapi.connecting import connect
+from raylite.integrations.dbapi.connection import LEGACY_TRANSACTION_CONTROL, Connection, Cursor
+from raylite.integrations.dbapi.errors import (
     DatabaseError,
     DataError,
     Error,
@@ -19,9 +19,9 @@ from raylite.router.dbapi.errors import (
     ProgrammingError,
     Warning,
 )
-from raylite.router.dbapi.row import Row
-from raylite.router.dbapi.seen import Seen
-from raylite.router.dbapi.types import (
+from raylite.integrations.dbapi.row import Row
+from raylite.integrations.dbapi.seen import Seen
+from raylite.integrations.dbapi.types import (
     BINARY,
     DATETIME,
     NUMBER,
@@ -35,7 +35,7 @@ from raylite.router.dbapi.types import (
     Timestamp,
     TimestampFromTicks,
 )
-from raylite.router.dbapi.uncommitted import UncommittedWritesWarning
+from raylite.integrations.dbapi.uncommitted import UncommittedWritesWarning
 
 apilevel: Final = "2.0"
 """The supported version of the DB-API."""

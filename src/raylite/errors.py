@@ -1,6 +1,6 @@
 """The exceptions that raylite raises. Each one can also be imported from `raylite`."""
 
-from raylite.policies.errors import (
+from raylite.protocol.errors import (
     BookmarkError,
     Cancelled,
     ChangeCursorError,

@@ -1,5 +1,5 @@
 """A durable task queue for Ray Serve's asynchronous inference (docs/guides/ray.md)."""
 
-from raylite.router.serve.task_queue import TaskQueue
+from raylite.integrations.serve.task_queue import TaskQueue
 
 __all__ = ["TaskQueue"]

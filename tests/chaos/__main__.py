@@ -20,7 +20,7 @@ from tests.cluster.several_nodes import NODES, SeveralNodes
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.system import read_cluster_file
-from raylite.router.execution.background import background
+from raylite.router.background import background
 
 DELETE_SECONDS = 60.0
 NEIGHBOURS = 8

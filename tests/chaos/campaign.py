@@ -19,10 +19,10 @@ from tests.chaos.records import Asked, End, Fault, Record
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Unreachable
-from raylite.policies.status import ActorStatus, DatabaseFileCheck, Verified
-from raylite.policies.system import REGISTRY_ACTOR_NAME
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.status import ActorStatus, DatabaseFileCheck, Verified
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 HEAL_SECONDS = 60.0
 """Once faults are over, all is well again within this time."""

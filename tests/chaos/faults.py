@@ -23,10 +23,10 @@ from tests.chaos.rules import Clock, Cut, Disk, DiskFault
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.hosting import is_primary_or_replica
-from raylite.policies.status import ActorStatus, Verified
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.hosting import is_primary_or_replica
+from raylite.protocol.status import ActorStatus, Verified
 
 Say = Callable[[str], None]
 SECONDS = (0.2, 1.0, 3.0, 8.0)

@@ -18,11 +18,11 @@ from tests.chaos.wrong_disks import wrong_files
 from tests.chaos.wrong_streams import dialling, wrong_connection
 
 from raylite.actors.follower import journal
-from raylite.actors.platform import machine
 from raylite.actors.service import service
-from raylite.actors.stream import server, socket_pool
-from raylite.actors.stream.handshake import Identity
 from raylite.router.transport import connections
+from raylite.runtime.platform import machine
+from raylite.runtime.stream import server, socket_pool
+from raylite.runtime.stream.handshake import Identity
 
 HOOK = {"__RAY_WORKER_PROCESS_SETUP_HOOK_ENV_VAR": "tests.chaos.inside.install"}
 """Ray's own variable: what each worker calls when it starts."""

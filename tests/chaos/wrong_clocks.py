@@ -6,7 +6,7 @@ import threading
 
 from tests.chaos.rules import World
 
-from raylite.actors.platform.machine import Machine
+from raylite.runtime.platform.machine import Machine
 
 
 class WrongClocks(Machine):

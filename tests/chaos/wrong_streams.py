@@ -11,11 +11,11 @@ from typing import Any
 
 from tests.chaos.rules import Cut, World
 
-from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.handshake import Endpoint, Identity
-from raylite.actors.stream.server import connect
-from raylite.policies import limits
-from raylite.policies.errors import Unreachable
+from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
+from raylite.runtime.stream.connection import Connection
+from raylite.runtime.stream.handshake import Endpoint, Identity
+from raylite.runtime.stream.server import connect
 
 Dial = Callable[..., Awaitable[Connection]]
 

@@ -12,8 +12,8 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.errors import DatabaseNotFound, OutcomeUnknown, Unavailable
-from raylite.router.execution.background import background
+from raylite.protocol.errors import DatabaseNotFound, OutcomeUnknown, Unavailable
+from raylite.router.background import background
 
 _numbers = count()
 

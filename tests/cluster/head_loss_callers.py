@@ -19,8 +19,8 @@ import ray
 
 import raylite
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.router.execution.background import background
-from raylite.router.gateway import gateway
+from raylite.gateway import gateway
+from raylite.router.background import background
 
 INSERT = "INSERT INTO t VALUES (?, ?)"
 _lock = threading.Lock()

@@ -14,7 +14,7 @@ from tests.cluster.cold_reading import cold_rows
 
 import raylite
 from raylite.actors.cluster import nodes, ray_private, system
-from raylite.actors.platform.paths import data_directory
+from raylite.runtime.platform.paths import data_directory
 
 DATA = data_directory(None)
 
@@ -30,7 +30,7 @@ def set_address(address):
 
 
 def cli(*arguments, **variables):
-    command = [sys.executable, "-m", "raylite.router.cli.main", *arguments, "--json"]
+    command = [sys.executable, "-m", "raylite.cli.main", *arguments, "--json"]
     return json.loads(subprocess.check_output(command, env=os.environ | variables))
 
 

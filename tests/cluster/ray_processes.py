@@ -18,7 +18,7 @@ from ray.util import get_node_ip_address
 
 from raylite.actors.cluster import ray_node
 from raylite.actors.cluster.system import RAY_OBJECT_STORE_BYTES, is_listening
-from raylite.router.cli.lifecycle.cluster import find_free_ports
+from raylite.cli.lifecycle.cluster import find_free_ports
 
 ROOT = Path(__file__).parents[2]
 START_SECONDS = 120
@@ -166,7 +166,7 @@ class RayProcesses:
         return done
 
     def raylite(self, *arguments, check=True):
-        return self.python("-m", "raylite.router.cli.main", *arguments, check=check)
+        return self.python("-m", "raylite.cli.main", *arguments, check=check)
 
     def status(self):
         """Return `raylite status --json` with the exit status as `exit`, or {} if the command printed nothing."""

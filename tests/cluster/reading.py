@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from itertools import count, islice
 
 import raylite
-from raylite.router.execution.background import background
+from raylite.router.background import background
 
 REGIONS = ("enam", "weur", "apac")
 

@@ -19,7 +19,7 @@ from ray.cluster_utils import Cluster as RayNodes
 import raylite
 from raylite.actors.cluster import nodes, ray_actors, ray_node, ray_private
 from raylite.actors.cluster.nodes import REGION_LABEL
-from raylite.router.cli.lifecycle.cluster import descendant_pids
+from raylite.cli.lifecycle.cluster import descendant_pids
 
 NODES: Mapping[str, str] = {"a": "enam", "b": "enam", "c": "weur", "d": "weur", "e": "apac"}
 """Disks, with the region of the node that each is in."""
@@ -76,7 +76,7 @@ class SeveralNodes:
         command = [
             sys.executable,
             "-m",
-            "raylite.router.cli.main",
+            "raylite.cli.main",
             *arguments,
             "--json",
             "--data",

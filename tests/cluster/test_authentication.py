@@ -11,11 +11,11 @@ PROGRAM = """
 import subprocess, sys
 import raylite
 from raylite.actors.cluster import system
-from raylite.actors.platform.paths import data_directory
+from raylite.runtime.platform.paths import data_directory
 
 raylite.connect("shop", create=True)
 print("token:", repr(system.read_cluster_file(data_directory(None)).token), flush=True)
-subprocess.run([sys.executable, "-m", "raylite.router.cli.main", "list"], check=True)
+subprocess.run([sys.executable, "-m", "raylite.cli.main", "list"], check=True)
 """
 
 

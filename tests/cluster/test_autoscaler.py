@@ -18,7 +18,7 @@ from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE
 
 import raylite
 from raylite.actors.cluster import nodes, ray_actors, ray_node, ray_private, system
-from raylite.policies.system import STORAGE_NODE_LABEL
+from raylite.protocol.system import STORAGE_NODE_LABEL
 
 IDLE_SECONDS = 6
 SCRIPTS = (
@@ -125,7 +125,7 @@ def is_alive(node):
 
 
 def status(address, data, *options):
-    command = [sys.executable, "-m", "raylite.router.cli.main", "status", "--data", str(data), *options]
+    command = [sys.executable, "-m", "raylite.cli.main", "status", "--data", str(data), *options]
     environment = os.environ | {"RAY_ADDRESS": address}
     return subprocess.run(
         command, capture_output=True, text=True, timeout=60, check=False, env=environment

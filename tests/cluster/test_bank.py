@@ -12,8 +12,8 @@ from tests.cluster.test_faults import copies_agree
 from tests.cluster.writers import send
 
 import raylite
-from raylite.policies.system import primary_actor_name
-from raylite.router.execution.background import background
+from raylite.protocol.system import primary_actor_name
+from raylite.router.background import background
 
 CLIENTS, ACCOUNTS, EACH = 32, 100, 50
 SECONDS, PAUSE = float(os.environ.get("RAYLITE_BANK", "12")), 3.0

@@ -14,8 +14,8 @@ from tests.cluster.test_gateway import free_port
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.gateways import GatewayOptions, list_gateway_names
-from raylite.router.execution.background import background
-from raylite.router.gateway import gateway
+from raylite.gateway import gateway
+from raylite.router.background import background
 
 INCREMENT = "UPDATE counter SET n = n + 1 RETURNING n"
 

@@ -13,10 +13,10 @@ from tests.cluster.writers import pid_of, send
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import DatabaseNotFound
-from raylite.policies.status import ActorStatus
-from raylite.router.execution.background import background
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.status import ActorStatus
+from raylite.router.background import background
 
 
 async def until(condition: Callable[[], Awaitable[bool]], seconds: float = 40) -> None:

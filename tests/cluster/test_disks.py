@@ -21,9 +21,9 @@ import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.actors.follower.ownership import SEGMENT_FILE_SUFFIX
 from raylite.actors.storage.files import RealFileSystem
-from raylite.policies.errors import StorageFull
-from raylite.policies.status import ActorStatus
-from raylite.router.execution.background import background
+from raylite.protocol.errors import StorageFull
+from raylite.protocol.status import ActorStatus
+from raylite.router.background import background
 
 DISK_BYTES = 160 << 20
 

@@ -17,9 +17,9 @@ import raylite
 from raylite.actors.cluster import gateways, nodes, ray_actors, ray_calls, ray_node
 from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.actors.registry.repair.audit import member_follower_names
-from raylite.router.client import api
-from raylite.router.execution.background import background
-from raylite.router.gateway.gateway import Gateway
+from raylite.client import api
+from raylite.gateway.gateway import Gateway
+from raylite.router.background import background
 
 
 class Load:

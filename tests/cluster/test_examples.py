@@ -22,16 +22,17 @@ import psutil
 import pytest
 from tests.doc_examples import ROOT, examples, program, reader_environment, run
 from tests.example_setups import DATABASES, SOURCES, runnable, starts_its_own_system, steps
+from tests.source import FOLDERS
 from tests.unit.s3_server import Server
 
 import raylite
 from raylite.actors.cluster import ray_node
 from raylite.actors.cluster.system import RAY_NODE_ENVIRONMENT_VARIABLES, RAY_OBJECT_STORE_BYTES
-from raylite.router.cli.lifecycle.cluster import find_free_ports
+from raylite.cli.lifecycle.cluster import find_free_ports
 
 pytestmark = pytest.mark.timeout(600)
 
-CLONE = ("actors", "policies", "router", "src", "tests", "pyproject.toml", "README.md", "LICENSE")
+CLONE = (*FOLDERS, "src", "tests", "pyproject.toml", "README.md", "LICENSE")
 START_RAY_NODE = """#!/bin/sh
 export {settings}
 if [ "$1" = --head ]; then
@@ -196,7 +197,7 @@ def test_readme_examples(tmp_path, environment):
         "PATH": os.pathsep.join([str(venv / "bin"), environment["PATH"]]),
         "PIP_NO_INDEX": "1",
         "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this as --no-build-isolation
-        "PYTEST_ADDOPTS": "--numprocesses=0 tests/unit/policies/test_names.py",
+        "PYTEST_ADDOPTS": "--numprocesses=0 tests/unit/protocol/test_names.py",
     }
     options = {"cwd": clone, "env": environment, "timeout": 200}
     for one in examples("README.md"):

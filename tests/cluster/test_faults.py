@@ -15,8 +15,8 @@ from tests.cluster.writers import Writers, pid_of, send
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.status import DatabaseFileCheck
-from raylite.router.execution.background import background
+from raylite.protocol.status import DatabaseFileCheck
+from raylite.router.background import background
 
 KILLS = int(os.environ.get("RAYLITE_KILLS", "3"))
 

@@ -10,8 +10,8 @@ from tests.cluster.writers import send
 from tests.feed_mirror import Mirror
 
 import raylite
-from raylite.policies.system import primary_actor_name
-from raylite.router.execution.background import background
+from raylite.protocol.system import primary_actor_name
+from raylite.router.background import background
 
 KILLS, PAUSE_SECONDS = int(os.environ.get("RAYLITE_KILLS", "5")), 3.0
 WRITERS, CALLERS = 4, 4

@@ -15,7 +15,7 @@ import sys
 import ray
 import raylite
 from raylite.actors.cluster import nodes, ray_node
-from raylite.policies.errors import Corrupt
+from raylite.protocol.errors import Corrupt
 from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy as Within
 

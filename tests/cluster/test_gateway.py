@@ -20,10 +20,10 @@ import pytest
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.gateways import GatewayOptions, list_gateway_names
-from raylite.policies.errors import NotAllowed, Unreachable
-from raylite.policies.tokens import Scope
-from raylite.router.execution.background import background
-from raylite.router.gateway import gateway, tokens
+from raylite.gateway import gateway, tokens
+from raylite.protocol.errors import NotAllowed, Unreachable
+from raylite.protocol.tokens import Scope
+from raylite.router.background import background
 
 SESSION = "x-cf-d1-session-commit-token"
 SLOW = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < 3000000) SELECT max(n) AS n FROM c"
@@ -259,7 +259,7 @@ class Shown(msgspec.Struct):
 
 
 def command(directory: Path, *arguments: str) -> Shown:
-    line = [sys.executable, "-m", "raylite.router.cli.main", *arguments, "--json", "--data", str(directory)]
+    line = [sys.executable, "-m", "raylite.cli.main", *arguments, "--json", "--data", str(directory)]
     done = subprocess.run(line, capture_output=True, timeout=100, check=True)
     return msgspec.json.decode(done.stdout, type=Shown)
 

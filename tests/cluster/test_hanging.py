@@ -13,7 +13,7 @@ from tests.cluster.writers import Writers, pid_of, send
 
 import raylite
 from raylite.actors.cluster import ray_actors, ray_calls
-from raylite.router.execution.background import background
+from raylite.router.background import background
 
 REGISTRY_BACK_SECONDS = 30
 """So long after the registry hangs a database can be created again, at the latest (docs/reference/failures.md)."""

@@ -16,9 +16,9 @@ from collections import Counter
 import pytest
 from tests.cluster.ray_processes import RayProcesses, printed_object, until
 
-from raylite.policies import limits
-from raylite.policies.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
-from raylite.router.cli.lifecycle.cluster import find_free_ports
+from raylite.cli.lifecycle.cluster import find_free_ports
+from raylite.protocol import limits
+from raylite.protocol.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
 
 OUTAGE_SECONDS = float(os.environ.get("RAYLITE_TEST_OUTAGE", "180"))
 HIBERNATE_SECONDS = 15

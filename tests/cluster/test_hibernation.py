@@ -12,9 +12,9 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.status import ActorStatus, SystemOverview
-from raylite.router.client import api
-from raylite.router.execution.background import background
+from raylite.client import api
+from raylite.protocol.status import ActorStatus, SystemOverview
+from raylite.router.background import background
 
 ACTORS = ["primary:shop", *(f"replica:shop:{region}" for region in ("enam", "weur", "apac"))]
 

@@ -8,8 +8,8 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import ray_actors, ray_calls
-from raylite.router.client.api import delete_database
-from raylite.router.execution.background import background
+from raylite.client.api import delete_database
+from raylite.router.background import background
 
 
 def until(condition):

@@ -16,10 +16,10 @@ from tests.cluster.test_gateway import free_port
 
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.policies import limits
-from raylite.policies.tokens import Scope
-from raylite.router.execution.background import background
-from raylite.router.gateway import gateway, tokens
+from raylite.gateway import gateway, tokens
+from raylite.protocol import limits
+from raylite.protocol.tokens import Scope
+from raylite.router.background import background
 
 COUNT = "SELECT count(*) AS n FROM t"
 
@@ -96,7 +96,7 @@ def test_event_streams_end_with_their_token_and_with_the_gateway(database):
 def test_tail_ends_on_ctrl_c_and_on_a_closed_pipe(system, database):
     database.exec("CREATE TABLE orders (id INTEGER PRIMARY KEY)")
     database.enable_changes("orders")
-    command = [sys.executable, "-m", "raylite.router.cli.main", "tail", database.name, "--data", str(system)]
+    command = [sys.executable, "-m", "raylite.cli.main", "tail", database.name, "--data", str(system)]
     command += ["--after", database.change_feed().cursor]
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, **options) as interrupted, subprocess.Popen(command, **options) as piped:

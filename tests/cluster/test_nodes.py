@@ -16,8 +16,8 @@ from tests.cluster.writers import Writers
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.status import DatabaseFileCheck, SystemOverview
-from raylite.router.execution.background import background
+from raylite.protocol.status import DatabaseFileCheck, SystemOverview
+from raylite.router.background import background
 
 REGIONS = ("enam", "weur", "apac")
 FOLLOWERS = [f"follower:{number}" for number in range(5)]

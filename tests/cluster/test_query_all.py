@@ -3,8 +3,8 @@
 import pytest
 
 import raylite
-from raylite.router.client.api import delete_database
-from raylite.router.ray_data import fan_out
+from raylite.client.api import delete_database
+from raylite.integrations.ray_data import fan_out
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")

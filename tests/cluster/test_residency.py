@@ -2,7 +2,7 @@
 
 import pytest
 from tests.cluster.several_nodes import SeveralNodes
-from tests.services.cold.test_location_and_keys import MARKER, files_with_marker, filled
+from tests.services.actors.cold.test_location_and_keys import MARKER, files_with_marker, filled
 
 import raylite
 

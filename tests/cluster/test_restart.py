@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.cluster.system import ClusterFile, read_cluster_file
-from raylite.router.cli.lifecycle.cluster import descendant_pids, wait_for_processes_to_exit
+from raylite.cli.lifecycle.cluster import descendant_pids, wait_for_processes_to_exit
 
 ROWS = 40
 RECORDS = ("system.json", "registry.json", "followers.json", "cluster.json")
@@ -32,7 +32,7 @@ def raylite(directory: Path, *arguments: str) -> object:
     command = [
         sys.executable,
         "-m",
-        "raylite.router.cli.main",
+        "raylite.cli.main",
         *arguments,
         "--json",
         "--data",
@@ -131,7 +131,7 @@ def test_the_next_start_has_all_that_was_acknowledged(
 
 CUT = """
 from raylite.actors.cluster import system
-from raylite.router.cli.main import main
+from raylite.cli.main import main
 
 def interrupted(*_):
     raise KeyboardInterrupt

@@ -15,7 +15,11 @@ from tests.cluster.reading import reads_its_own_writes
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.errors import (
+from raylite.client import api
+from raylite.client.admin import open_database_handle
+from raylite.client.runtime import Runtime
+from raylite.policies.routing import Candidate
+from raylite.protocol.errors import (
     ConstraintError,
     DatabaseExists,
     DatabaseNotFound,
@@ -23,13 +27,9 @@ from raylite.policies.errors import (
     ParameterError,
     StatementError,
 )
-from raylite.policies.routes import RouteChanges
-from raylite.policies.routing import Candidate
-from raylite.policies.system import ROUTING_ACTOR_NAME
-from raylite.router.client import api
-from raylite.router.client.admin import open_database_handle
-from raylite.router.client.runtime import Runtime
-from raylite.router.execution.background import background
+from raylite.protocol.routes import RouteChanges
+from raylite.protocol.system import ROUTING_ACTOR_NAME
+from raylite.router.background import background
 
 
 def test_names_are_checked_and_taken_once(system: Path) -> None:

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import raylite
-from raylite.policies.errors import BookmarkError, DatabaseExists, NotAllowed, ParameterError
+from raylite.protocol.errors import BookmarkError, DatabaseExists, NotAllowed, ParameterError
 
 REGIONS = ("enam", "weur", "apac")
 
@@ -31,7 +31,7 @@ class Printed(msgspec.Struct):
 
 
 def command(directory: Path, *arguments: str) -> Printed:
-    line = [sys.executable, "-m", "raylite.router.cli.main", *arguments, "--json", "--data", str(directory)]
+    line = [sys.executable, "-m", "raylite.cli.main", *arguments, "--json", "--data", str(directory)]
     done = subprocess.run(line, capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stderr
     return msgspec.json.decode(done.stdout, type=Printed)
@@ -94,7 +94,7 @@ def test_migrations_are_made_listed_and_applied_by_command(
     line = [
         sys.executable,
         "-m",
-        "raylite.router.cli.main",
+        "raylite.cli.main",
         "migrations",
         "create",
         database.name,

@@ -8,7 +8,7 @@ import apsw
 
 import raylite
 from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
-from raylite.router.cli import dataset
+from raylite.files import dataset
 
 TABLES = ("countries", "cities")
 

@@ -17,7 +17,7 @@ import urllib.request
 import msgspec
 import raylite
 import raylite.http
-from tests.services.gateway import new_token, serving
+from tests.services.http_server import new_token, serving
 
 folder, run, hosted = sys.argv[1], sys.argv[2], int(sys.argv[3])
 raylite.init("local", data_dir=folder, regions=["enam"], dashboard=False)

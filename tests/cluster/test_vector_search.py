@@ -9,8 +9,8 @@ import numpy as np
 from tests.vector_data import nearest, vectors
 
 from raylite.actors.cluster import ray_calls
-from raylite.policies import limits
-from raylite.router.execution.background import background
+from raylite.protocol import limits
+from raylite.router.background import background
 
 ROWS = 40_000
 CANDIDATES = "SELECT raylite_vector_candidates('docs', 'e', ?, 10) NOT NULL"

@@ -15,7 +15,7 @@ TASKS, ROWS = 2, 3000
 def test_write_dataset_with_workers_killed_writes_every_row_once(database, tmp_path, monkeypatch):
     import ray.data
 
-    from raylite.router.ray_data import datasink
+    from raylite.integrations.ray_data import datasink
 
     class DyingSink(datasink.StagingTableDatasink):
         """Each task's first worker is killed after it has staged all its rows, or half of them."""

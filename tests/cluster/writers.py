@@ -10,7 +10,7 @@ from collections import Counter
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.status import ActorStatus
+from raylite.protocol.status import ActorStatus
 
 CLIENTS = 8
 

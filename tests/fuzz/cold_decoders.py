@@ -20,18 +20,18 @@ from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import decode_index, decode_segment, encode_segment
 from raylite.actors.cold.snapshot import read_snapshot_chunk, write_snapshot
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Corrupt, ForeignDirectory, Unreachable
-from raylite.policies.query import Answer, Query, Rows, StatementMeta, Value
-from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import RecoveryPoint
-from raylite.policies.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Corrupt, ForeignDirectory, Unreachable
+from raylite.protocol.query import Answer, Query, Rows, StatementMeta, Value
+from raylite.protocol.quorum import Members
+from raylite.protocol.rebuilt import RecoveryPoint
+from raylite.protocol.replication.chunk import ChunkHeader, ChunkPages, EntryKind, encode
+from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
 
 _BODY = codec.ENVELOPE_HEADER_BYTES
 _START = empty_log_bookmark(DATABASE)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from raylite.policies.errors import Corrupt, UnsupportedVersion
+from raylite.protocol.errors import Corrupt, UnsupportedVersion
 
 
 class Decoder(msgspec.Struct, frozen=True):

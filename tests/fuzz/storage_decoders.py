@@ -10,18 +10,7 @@ from tests.fuzz.decoder import Decoder
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, OWNER, opened
 
-from raylite.actors.core.chunk import (
-    ChunkHeader,
-    ChunkPages,
-    EntryKind,
-    decode_members,
-    decode_pages,
-    encode,
-    encode_members,
-)
-from raylite.actors.core.chunk import parse_chunk_metadata as described
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_records
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -45,10 +34,21 @@ from raylite.actors.storage.wal_format import WalHeader
 from raylite.actors.storage.wal_format import checksum as wal_checksum
 from raylite.actors.storage.wal_index import WalIndexHeader
 from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import BookmarkError, Corrupt, ForeignDirectory, StatementError
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Rows, StatementMeta
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, ForeignDirectory, StatementError
+from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES, Rows, StatementMeta
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication.chunk import (
+    ChunkHeader,
+    ChunkPages,
+    EntryKind,
+    decode_members,
+    decode_pages,
+    encode,
+    encode_members,
+)
+from raylite.protocol.replication.chunk import parse_chunk_metadata as described
+from raylite.protocol.replication.log_base import LogBase
 
 DATABASE = "d0c"
 SALT = b"saltsalt"

@@ -8,10 +8,15 @@ import msgspec
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.storage_decoders import MEMBERS, PLACE, ROWS, WRITE
 
-from raylite.actors.core.log_base import LogBase
-from raylite.actors.core.messages import ReplicationMessage
-from raylite.actors.stream import channel_codec
-from raylite.actors.stream.codec import (
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Unauthorized, Unreachable
+from raylite.protocol.features.transfer import TransferFormat, TransferReply, TransferRequest
+from raylite.protocol.query import Answer, Failure, Mode, Query, Rows, Statement, error_from_failure
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.log_base import LogBase
+from raylite.protocol.replication.messages import ReplicationMessage
+from raylite.runtime.stream import channel_codec
+from raylite.runtime.stream.codec import (
     REQUEST_FRAME_KIND,
     Frame,
     FrameParser,
@@ -20,18 +25,13 @@ from raylite.actors.stream.codec import (
     decode_wire_message,
     encode_wire_message,
 )
-from raylite.actors.stream.handshake import (
+from raylite.runtime.stream.handshake import (
     ClientHandshake,
     Endpoint,
     HandshakeRefused,
     Identity,
     ServerHandshake,
 )
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Unauthorized, Unreachable
-from raylite.policies.features.transfer import TransferFormat, TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement, error_from_failure
-from raylite.policies.quorum import Members
 
 FRAME_LIMIT = 4096
 KEY = bytes(32)

@@ -2,7 +2,7 @@
 
 import pytest
 from tests.cluster.test_restart import keep, raylite
-from tests.services.cold.test_location_and_keys import MARKER, files_with_marker
+from tests.services.actors.cold.test_location_and_keys import MARKER, files_with_marker
 from tests.services.local_cli import cli
 
 

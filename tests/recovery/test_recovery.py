@@ -19,7 +19,7 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.restore import restore
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFileSystem
-from raylite.router.cli.lifecycle.cluster import remove_unused_temp_dir
+from raylite.cli.lifecycle.cluster import remove_unused_temp_dir
 
 ROWS = 40
 

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 import raylite
-from raylite.policies.cursor import CloseCursorRequest
-from raylite.policies.hrana import extension as x
-from raylite.policies.hrana.errors import ErrorDetails
+from raylite.protocol.cursor import CloseCursorRequest
+from raylite.protocol.hrana import extension as x
+from raylite.protocol.hrana.errors import ErrorDetails
 
 
 def current_fields():

@@ -6,6 +6,8 @@ import json
 import lzma
 import pickle
 import pkgutil
+import subprocess
+import sys
 from importlib import import_module
 
 import pytest
@@ -98,7 +100,14 @@ def test_every_moved_module_exists():
         "raylite.policies.routing.RoutingPolicy",
         "raylite.router.dbapi.connection.Connection",
         "raylite.router.dbapi.cursor.Cursor",
+        "raylite.router.dbapi.sqlalchemy_dialect.RayliteDialect",
+        "raylite.router.cli.main.RootCommandGroup",
     ],
 )
 def test_path_in_the_manual_of_a_release_can_be_imported(path):
     assert isinstance(pkgutil.resolve_name(path), type)
+
+
+def test_former_module_of_the_command_line_runs():
+    command = [sys.executable, "-m", "raylite.router.cli.main", "--version"]
+    assert raylite.__version__ in subprocess.check_output(command, text=True, timeout=60)

@@ -16,11 +16,11 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.local.system import LOCAL_NODE_ID
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFileSystem
-from raylite.policies.errors import NotAllowed
-from raylite.policies.quorum import Members
-from raylite.policies.tokens import parse_token
-from raylite.policies.versions import DATA_FORMAT_VERSION
-from raylite.router.client.admin import open_database_handle
+from raylite.client.admin import open_database_handle
+from raylite.protocol.errors import NotAllowed
+from raylite.protocol.quorum import Members
+from raylite.protocol.tokens import parse_token
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 NEW_ROW = "INSERT INTO t (label) VALUES ('after the upgrade');"
 

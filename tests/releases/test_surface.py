@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from fastapi import FastAPI
 from tests.releases import surface
 
-from raylite.router.cli.main import main
+from raylite.cli.main import main
 
 RELEASES = sorted(path for path in Path(__file__).with_name("fixtures").iterdir() if path.is_dir())
 

@@ -12,10 +12,10 @@ from raylite.actors.cold import backup, codec, connections, marker
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.follower import records
 from raylite.actors.registry.catalogue import schema
-from raylite.policies import limits
-from raylite.policies.errors import UnsupportedVersion
-from raylite.policies.versions import DATA_FORMAT_VERSION
-from raylite.router.cli.main import main
+from raylite.cli.main import main
+from raylite.protocol import limits
+from raylite.protocol.errors import UnsupportedVersion
+from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 LATER = DATA_FORMAT_VERSION + 1
 BOTH_VERSIONS = f"version {LATER}, but raylite .* can only read versions 1 to {DATA_FORMAT_VERSION}"

@@ -13,8 +13,10 @@ from typing import cast
 
 import msgspec
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import (
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import (
     Chunk,
     ChunkHeader,
     ChunkPages,
@@ -23,9 +25,7 @@ from raylite.actors.core.chunk import (
     encode_members,
     parse_chunk_metadata,
 )
-from raylite.actors.core.log_base import LogBase
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.replication.log_base import LogBase
 
 DATABASE = "db"
 CHUNK_BYTES = 100

@@ -13,8 +13,8 @@ from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.actors.core.takeover import LogChosenAtTakeover
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import NotPrimary
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import NotPrimary
 
 Core = follower.FollowerLog | replica.ReplicaLog | primary.PrimaryStateMachine
 Effect = follower.Effect | replica.Effect | primary.Effect

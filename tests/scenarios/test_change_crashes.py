@@ -22,7 +22,7 @@ from raylite.actors.core.log_effects import JournalWriteEffect, StoreInitialMemb
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
 
 OLD, NEW = "a,b,c", "b,c,d"
 EVERYONE = ("a", "b", "c", "d")

@@ -11,12 +11,12 @@ from tests.scenarios.names import DATABASE, Entries, name_of
 from tests.scenarios.script import Command
 
 from raylite.actors.core import follower, leader, primary, replica
-from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendResetLogBase
-from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import SendPromiseRequest
-from raylite.policies.errors import Error
+from raylite.protocol.errors import Error
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import parse_chunks_metadata
 
 DELIVERIES = 1000
 

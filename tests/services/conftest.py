@@ -9,7 +9,7 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.dialects import registry
 from tests.services.python_system import PythonSystem, python_system
 
-from raylite.router.client.sync import Database
+from raylite.client.sync import Database
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +28,7 @@ def database(served: PythonSystem) -> Iterator[Database]:
 @pytest.fixture
 def engine(database: Database) -> Iterator[Engine]:
     """SQLAlchemy's, for that database; a connection that is not given back would be missed."""
-    registry.register("raylite", "raylite.router.dbapi.sqlalchemy_dialect", "RayliteDialect")
+    registry.register("raylite", "raylite.integrations.dbapi.sqlalchemy_dialect", "RayliteDialect")
     made = create_engine("raylite:///shop", connect_args={"name": database}, pool_size=2, max_overflow=0)
     yield made
     made.dispose()

@@ -10,18 +10,18 @@ from typing import Any, cast
 
 import msgspec
 from starlette.types import ASGIApp
-from tests.services.cold.test_archiving import ColdSystem
+from tests.services.actors.cold.test_archiving import ColdSystem
 from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
 
-from raylite.policies.catalogue import DatabaseEntry, PageOfDatabaseEntries
-from raylite.policies.errors import DatabaseExists, DatabaseNotFound
-from raylite.policies.patterns import name_matches_glob
-from raylite.policies.tokens import Scope
-from raylite.router.client.database import AsyncDatabase
-from raylite.router.http.application import application
-from raylite.router.http.gate import AdmissionMiddleware
-from raylite.router.http.ports import AllowAllAuthorizer, Authorizer, Leave, TargetDatabase
+from raylite.client.database import AsyncDatabase
+from raylite.gateway.http.application import application
+from raylite.gateway.http.gate import AdmissionMiddleware
+from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer, Leave, TargetDatabase
+from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol.errors import DatabaseExists, DatabaseNotFound
+from raylite.protocol.patterns import name_matches_glob
+from raylite.protocol.tokens import Scope
 from raylite.router.query.router import Router
 
 CREATED_US = 1_700_000_000_000_000

@@ -8,18 +8,18 @@ from collections.abc import Sequence
 from tests.services.local_system import LocalSystem
 
 from raylite.actors.primary.primary import Primary
-from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.handshake import Identity
-from raylite.actors.stream.server import connect
-from raylite.policies.errors import NoReply, NotAllowed, Unreachable
-from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Query
+from raylite.client.database import AsyncDatabase, DatabaseInfo
 from raylite.policies.routing import Candidate, Nearest
-from raylite.policies.status import Restored, TimeSpan, Verified
-from raylite.policies.system import primary_actor_name
-from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+from raylite.protocol.errors import NoReply, NotAllowed, Unreachable
+from raylite.protocol.features.transfer import TransferReply, TransferRequest
+from raylite.protocol.query import Answer, Failure, Query
+from raylite.protocol.status import Restored, TimeSpan, Verified
+from raylite.protocol.system import primary_actor_name
 from raylite.router.query.ports import DatabaseRoute
 from raylite.router.query.router import Router
+from raylite.runtime.stream.connection import Connection
+from raylite.runtime.stream.handshake import Identity
+from raylite.runtime.stream.server import connect
 
 PRIMARY = "primary:shop"
 

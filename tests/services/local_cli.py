@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 from click.testing import CliRunner
 
-from raylite.router.cli.main import main
-from raylite.router.cli.session import CliSession
+from raylite.cli.main import main
+from raylite.cli.session import CliSession
 
 
 @contextmanager

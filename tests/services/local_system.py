@@ -11,21 +11,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.follower.follower import Follower
-from raylite.actors.ports.actors import RegistryMethodsForActors
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.files import FileSystem
-from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.handshake import Endpoint, Identity
-from raylite.actors.stream.server import connect
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.database_limits import NO_LIMITS
-from raylite.policies.errors import Error, Unreachable
-from raylite.policies.query import (
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.database_limits import NO_LIMITS
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
@@ -35,10 +29,16 @@ from raylite.policies.query import (
     Value,
     error_from_failure,
 )
-from raylite.policies.quorum import Member, Members
-from raylite.policies.regions import Regions
-from raylite.policies.sql.hints import looks_like_read
-from raylite.policies.system import PrimaryConfig, ReplicaConfig, Settings, primary_or_replica_directory
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.log_base import LogBase
+from raylite.protocol.sql.hints import looks_like_read
+from raylite.protocol.system import PrimaryConfig, ReplicaConfig, Settings, primary_or_replica_directory
+from raylite.runtime.ports.actors import RegistryMethodsForActors
+from raylite.runtime.stream.connection import Connection
+from raylite.runtime.stream.handshake import Endpoint, Identity
+from raylite.runtime.stream.server import connect
 
 REGIONS = ("enam", "weur", "apac")
 

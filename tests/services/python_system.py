@@ -8,13 +8,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from tests.services.cold.test_archiving import ColdSystem
+from tests.services.actors.cold.test_archiving import ColdSystem
 from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
 
-from raylite.policies import limits
-from raylite.router.client.sync import Database
-from raylite.router.execution.background import background
+from raylite.client.sync import Database
+from raylite.protocol import limits
+from raylite.router.background import background
 
 T = TypeVar("T")
 DROPS = """

@@ -59,9 +59,9 @@ if __name__ == "__main__":
     import signal
 
     import raylite
-    from raylite.policies import limits
-    from raylite.router.cli.main import main
-    from raylite.router.client import api
+    from raylite.cli.main import main
+    from raylite.client import api
+    from raylite.protocol import limits
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a test run in the background ignores SIGINT
     limits.LONG_QUERY_SECONDS = 0.0  # a cancelled query stops at once

@@ -24,21 +24,21 @@ from tests.unit import virtual_loop
 from tests.unit.catalogue_database import CatalogueDatabase
 from tests.unit.cluster_world import FakeCluster
 
-from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.catalogue.catalogue import DATABASE_COLUMNS, Catalogue
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.repair.audit import DATABASES_PER_AUDIT_PAGE, FollowerLogAudit
 from raylite.actors.sqlite.connection import connect
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Unreachable
 from raylite.policies.placement.followers import assign_follower_actors_to_nodes, choose_followers
-from raylite.policies.quorum import Member, Members
-from raylite.policies.regions import BUILT_IN_REGIONS, Regions
 from raylite.policies.routing import Nearest
-from raylite.policies.system import FollowerLocation, Node
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import BUILT_IN_REGIONS, Regions
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import FollowerLocation, Node
 from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport.route_cache import build_routing_candidates
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.errors import Error
-from raylite.policies.query import Answer, Failure, Query, error_to_failure
+from raylite.protocol.errors import Error
+from raylite.protocol.query import Answer, Failure, Query, error_to_failure
 
 
 class CatalogueDatabase:

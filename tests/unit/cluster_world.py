@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from raylite.actors.platform.progress import EventLoopHealth
-from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
-from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.errors import Unreachable
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
-from raylite.policies.quorum import Member, Members
-from raylite.policies.status import ActorStatus
-from raylite.policies.system import FollowerLocation, Node, PrimaryConfig, replica_actor_name
+from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.status import ActorStatus
+from raylite.protocol.system import FollowerLocation, Node, PrimaryConfig, replica_actor_name
+from raylite.runtime.platform.progress import EventLoopHealth
+from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
 
 
 class FakeActor:

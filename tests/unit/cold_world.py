@@ -19,16 +19,16 @@ from raylite.actors.cold.names import SegmentName, retention_timestamp_object_na
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk, WalChunk
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalReader
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Error
-from raylite.policies.limits import UNREFERENCED_OBJECT_GRACE_SECONDS
-from raylite.policies.quorum import Members
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Error
+from raylite.protocol.limits import UNREFERENCED_OBJECT_GRACE_SECONDS
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.chunk import decode_pages
 
 DATABASE = "c01dc01d"
 DAY = 24 * 3600.0

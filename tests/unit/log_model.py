@@ -9,16 +9,7 @@ from random import Random
 
 from tests.unit.log_disk import Disk
 
-from raylite.actors.core.chunk import (
-    ChunkHeader,
-    ChunkPages,
-    EntryKind,
-    encode,
-    parse_chunk_metadata,
-    parse_chunks_metadata,
-)
 from raylite.actors.core.log import UnindexedLogRange
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -38,8 +29,17 @@ from raylite.actors.follower.checkpoint import (
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.follower.records import JournalChange, JournalRecord, StoreFollowerJoined
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication.chunk import (
+    ChunkHeader,
+    ChunkPages,
+    EntryKind,
+    encode,
+    parse_chunk_metadata,
+    parse_chunks_metadata,
+)
+from raylite.protocol.replication.log_base import LogBase
 
 OWNER = JournalOwner("follower:1", "system")
 DIRECTORY = Path("/journal")

@@ -14,8 +14,6 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from raylite.actors.core.chunk import Chunk
-from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.apsw_types import Connection
@@ -23,8 +21,10 @@ from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
 from raylite.actors.storage.files import RealWalFileOperations
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.protocol.replication.chunk import Chunk
+from raylite.runtime.platform.machine import boottime
 
 KILLED = 9
 

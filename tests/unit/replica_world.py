@@ -14,7 +14,6 @@ import apsw
 import msgspec
 from tests.unit.replica_process import Command, Reply, check_of, state_of
 
-from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, EntryKind, encode, parse_chunk_metadata
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -23,8 +22,16 @@ from raylite.actors.storage.files import WalFileOperations
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.query import Value
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.query import Value
+from raylite.protocol.replication.chunk import (
+    Chunk,
+    ChunkHeader,
+    ChunkPages,
+    EntryKind,
+    encode,
+    parse_chunk_metadata,
+)
 
 DATABASE = "d0c"
 EXAMPLES = int(os.environ.get("RAYLITE_EXAMPLES", "1"))

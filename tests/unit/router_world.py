@@ -11,10 +11,12 @@ from dataclasses import dataclass
 import msgspec
 from tests.unit.virtual_loop import now
 
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Error, NoReply, Unreachable
-from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.query import (
+from raylite.client.database import AsyncDatabase, DatabaseInfo
+from raylite.policies.routing import Candidate
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Error, NoReply, Unreachable
+from raylite.protocol.features.transfer import TransferReply, TransferRequest
+from raylite.protocol.query import (
     Answer,
     Failure,
     Mode,
@@ -25,9 +27,7 @@ from raylite.policies.query import (
     Value,
     error_to_failure,
 )
-from raylite.policies.routing import Candidate
-from raylite.policies.status import Restored, TimeSpan, Verified
-from raylite.router.client.database import AsyncDatabase, DatabaseInfo
+from raylite.protocol.status import Restored, TimeSpan, Verified
 from raylite.router.query.ports import DatabaseRoute
 from raylite.router.query.router import Router
 

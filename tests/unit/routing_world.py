@@ -9,19 +9,19 @@ from typing import Any
 
 from tests.unit.virtual_loop import run
 
-from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.routing.routing import Routing
-from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.errors import DatabaseNotFound, Unreachable
-from raylite.policies.hosting import HostedActorBookmarkChanges
-from raylite.policies.query import Answer, Mode, Query, Statement
-from raylite.policies.quorum import Members
-from raylite.policies.regions import Regions
-from raylite.policies.routes import replicas_and_primary
-from raylite.policies.status import ActorStatus
-from raylite.policies.system import Settings
-from raylite.router.client.runtime import Runtime
+from raylite.client.runtime import Runtime
+from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.errors import DatabaseNotFound, Unreachable
+from raylite.protocol.hosting import HostedActorBookmarkChanges
+from raylite.protocol.query import Answer, Mode, Query, Statement
+from raylite.protocol.quorum import Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.routes import replicas_and_primary
+from raylite.protocol.status import ActorStatus
+from raylite.protocol.system import Settings
 from raylite.router.query.router import Router
+from raylite.runtime.ports.peers import PeerActorClient
 
 HOST, OTHER_HOST = "host:enam:0", "host:weur:0"
 

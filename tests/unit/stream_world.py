@@ -7,9 +7,9 @@ from collections.abc import Callable, Coroutine
 
 import uvloop
 
-from raylite.actors.core.messages import AppendRequest
-from raylite.actors.stream.handshake import Identity, derive_auth_key
-from raylite.policies.bookmark import empty_log_bookmark
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.replication.messages import AppendRequest
+from raylite.runtime.stream.handshake import Identity, derive_auth_key
 
 KEY = derive_auth_key(b"token", "system")
 DIALLER = Identity("primary:shop", "weur", KEY)

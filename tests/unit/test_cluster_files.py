@@ -18,8 +18,8 @@ from raylite.policies.placement.followers import (
     tolerated_node_losses,
 )
 from raylite.policies.placement.storage_nodes import nodes_for_new_followers
-from raylite.policies.regions import Regions
-from raylite.policies.system import STORAGE_NODE_LABEL, Node
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import STORAGE_NODE_LABEL, Node
 
 ROOT = Path(__file__).parents[2]
 REGION_LABEL = "ray.io/availability-region"

@@ -10,18 +10,19 @@ from pathlib import Path
 import click
 import pytest
 from tests.doc_examples import GUIDES, examples
+from tests.source import FOLDERS, source_files
 
-from raylite.router.cli.main import main
+from raylite.cli.main import main
 
 ROOT = Path(__file__).parents[2]
 MANUAL = sorted(ROOT.glob("docs/**/*.md"))
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *MANUAL]
-CODE_FOLDERS = ("policies", "actors", "router", "src", "benchmarks", "tools", "examples", "tests", ".ci")
+CODE_FOLDERS = (*FOLDERS, "src", "benchmarks", "tools", "examples", "tests", ".ci")
 
 PAGE_NAME = re.compile(r"(?<![\w/])docs/[\w/.-]*\w")
 LINK = re.compile(r"\]\((?!https?:)(?P<path>[^)#\s]*)(?:#(?P<anchor>[\w-]+))?\)")
 TEST_NAME = re.compile(r"(?P<path>tests/[\w/]+\.py)::(?P<test>test_\w+)")
-FILE_NAME = re.compile(r"`((?:policies|actors|router|tests|examples|benchmarks|tools)/[\w/.]+)`")
+FILE_NAME = re.compile(rf"`((?:{'|'.join(FOLDERS)}|tests|examples|benchmarks|tools)/[\w/.]+)`")
 COMMAND = re.compile(r"(?:`|^|\$\()raylite ([a-z][^`#|)\n]*)(?=[`#|)]|$)")
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 
@@ -125,7 +126,7 @@ def test_python_fragments_compile(page):
 
 
 def test_every_environment_variable_is_listed():
-    sources = [path for folder in ("actors", "policies", "router") for path in (ROOT / folder).rglob("*.py")]
+    sources = source_files()
     used = {name for path in sources for name in re.findall(r'"(RAYLITE_[A-Z_]+)"', path.read_text())}
     page = (ROOT / "docs/reference/environment.md").read_text()
     assert set(re.findall(r"^\| `(RAYLITE_\w+)`", page, re.MULTILINE)) == used

@@ -46,7 +46,7 @@ def find_cycle(sources):
 
 def test_package_has_no_import_cycle():
     sources = sources_in(Path(raylite.__file__).parent, "raylite")
-    assert "raylite.router.client.database" in sources
+    assert "raylite.client.database" in sources
     cycle = find_cycle(sources)
     assert not cycle, " imports ".join(cycle)
 

@@ -50,7 +50,7 @@ with raylite.local(placement="dedicated"):
 def test_replica_reader_is_loaded_only_for_a_replica_on_this_node(tmp_path):
     program = f"""
 import pathlib
-from raylite.policies.config import DEFAULT_CONFIG
+from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.router import backends
 backends.close_files_of_stopped_replicas()
 assert backends.open_local_replica(pathlib.Path({str(tmp_path / "replica-weur")!r}), DEFAULT_CONFIG) is None

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import cast
 
 import pytest
+from tests.source import FOLDERS
 
 _ROOT = Path(__file__).parents[2]
-_CODE = ("actors", "router", "policies")
 _PROJECT = tomllib.loads((_ROOT / "pyproject.toml").read_text())
 _ELSEWHERE = {
     "tests/simulation",
@@ -36,7 +36,7 @@ def _files(folder: Path) -> set[str]:
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
     """The wheel, built from a copy: setuptools leaves folders behind, and takes what lies in them along."""
     source, target = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("wheel")
-    for name in (*_CODE, "src"):
+    for name in (*FOLDERS, "src"):
         ignored = shutil.ignore_patterns("__pycache__", "*.egg-info")
         shutil.copytree(_ROOT / name, source / name, symlinks=True, ignore=ignored)
     for name in ("pyproject.toml", "README.md", "LICENSE"):
@@ -50,7 +50,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
     return zipfile.ZipFile(built)
 
 
-@pytest.mark.parametrize("folder", _CODE)
+@pytest.mark.parametrize("folder", FOLDERS)
 def test_the_wheel_holds_every_file_of_the_folder_and_nothing_else(
     wheel: zipfile.ZipFile, folder: str
 ) -> None:
@@ -68,8 +68,8 @@ def test_the_wheel_puts_nothing_beside_the_package_but_what_pytest_loads(wheel: 
 
 
 def test_every_folder_with_modules_is_a_package() -> None:
-    folders = {path.parent for name in _CODE for path in (_ROOT / name).rglob("*.py")}
-    assert len(folders) > len(_CODE)
+    folders = {path.parent for name in FOLDERS for path in (_ROOT / name).rglob("*.py")}
+    assert len(folders) > len(FOLDERS)
     assert [folder for folder in folders if not (folder / "__init__.py").exists()] == []
 
 

@@ -3,6 +3,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from tests.source import source_files
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -11,6 +13,6 @@ def test_no_pattern_repeats_a_group_possessively() -> None:
 
     An atomic group does the same.
     """
-    sources = [path for folder in ("actors", "router", "policies") for path in (ROOT / folder).rglob("*.py")]
+    sources = source_files()
     assert sources
     assert [path for path in sources if re.search(r"\)[*+?]\+", path.read_text())] == []

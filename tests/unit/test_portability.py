@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.source import FOLDERS
 
 ROOT = Path(__file__).parents[2]
 PORTABLE = ROOT / "tests" / "portable"
@@ -26,7 +27,7 @@ DIFFERENT = {
 NAMES = {
     f"{module}.{name}" for table in (MISSING, DIFFERENT) for module in table for name in table[module].split()
 }
-MODULES = ("ctypes", "multiprocessing", "raylite.actors.platform.kernel")
+MODULES = ("ctypes", "multiprocessing", "raylite.runtime.platform.kernel")
 TEXT = re.compile(r"(?<![\w.])/(proc|sys|dev/shm)\b|libc\.so|^\0raylite")
 SUSPECT = re.compile(
     "|".join([*(name.rpartition(".")[2] for name in (*NAMES, *MODULES)), "/proc|/sys|/shm|libc|0raylite"])
@@ -52,7 +53,7 @@ def unportable(source):
 
 
 def test_only_the_machine_makes_calls_that_differ_on_macos():
-    folders = ("actors", "policies", "router", "src")
+    folders = (*FOLDERS, "src")
     paths = [path for folder in folders for path in (ROOT / folder).rglob("*.py") if path.resolve() == path]
     assert len(paths) > 300
     found = {}
@@ -60,10 +61,10 @@ def test_only_the_machine_makes_calls_that_differ_on_macos():
         source = path.read_text()
         if path.parent.name != "kernel" and SUSPECT.search(source) and (names := unportable(source)):
             found[str(path.relative_to(ROOT))] = names
-    assert "raylite.actors.platform.kernel" in found.pop("actors/platform/machine.py")
+    assert "raylite.runtime.platform.kernel" in found.pop("runtime/platform/machine.py")
     for name in ("client", "server"):  # they run only if `Machine.supports_fork_server`
         del found[f"actors/cluster/fork_{name}.py"]
-    assert found == {}, "move these calls behind actors/platform/machine.py"
+    assert found == {}, "move these calls behind runtime/platform/machine.py"
 
 
 @pytest.mark.parametrize(
@@ -74,7 +75,7 @@ def test_only_the_machine_makes_calls_that_differ_on_macos():
         "import time as clock; clock.CLOCK_BOOTTIME",
         "open(f'/proc/{pid}/stat')",
         "from ctypes import CDLL",
-        "from raylite.actors.platform.kernel import linux",
+        "from raylite.runtime.platform.kernel import linux",
     ],
 )
 def test_search_finds(source):
@@ -87,7 +88,7 @@ def test_emulation_reaches_a_child_that_skips_site():
     child = """
 import os, sys
 sys.path = sys.argv[1:]
-from raylite.actors.platform import machine
+from raylite.runtime.platform import machine
 print(machine._os_system_calls.__name__, hasattr(os, "fdatasync"), end=" ")
 print(len(machine.current_machine.boot_id()), machine.current_machine.file_descriptor_limit() > 256)
 try:
@@ -102,7 +103,7 @@ except FileNotFoundError:
         [PORTABLE / "run", sys.executable, "-c", parent], capture_output=True, text=True, check=True
     )
     assert (done.stdout, done.stderr) == (
-        "raylite.actors.platform.kernel.macos False 36 True\nno /proc\n",
+        "raylite.runtime.platform.kernel.macos False 36 True\nno /proc\n",
         "",
     )
 
@@ -124,7 +125,7 @@ for statement in ("raylite.local", "raylite.connect", "import raylite.dbapi", "i
     except raylite.Error:
         continue
     print("no error from", statement)
-from raylite.router.cli.main import main
+from raylite.cli.main import main
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (1, "")

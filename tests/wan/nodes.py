@@ -52,7 +52,7 @@ class Nodes:
 
     def raylite(self, *arguments: str) -> Any:
         """What a command prints as JSON on the head."""
-        command = [sys.executable, "-m", "raylite.router.cli.main", *arguments, "--json"]
+        command = [sys.executable, "-m", "raylite.cli.main", *arguments, "--json"]
         return json.loads(self.run(self.head, command))
 
     def _start(self, region: str, *arguments: str) -> None:

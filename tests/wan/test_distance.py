@@ -18,7 +18,7 @@ from tests.cluster.ray_processes import printed_object
 from tests.wan.network import Network
 from tests.wan.nodes import Nodes
 
-from raylite.policies.regions import Regions
+from raylite.protocol.regions import Regions
 
 REGIONS: Final = ("enam", "wnam", "weur", "eeur")
 ONE_WAY_MS: Final = {pair: (Regions().round_trip_ms(*pair) or 0.0) / 2 for pair in combinations(REGIONS, 2)}

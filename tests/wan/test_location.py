@@ -12,7 +12,7 @@ from tests.wan.network import Network
 from tests.wan.nodes import Nodes
 from tests.wan.test_distance import ended
 
-from raylite.policies.regions import Regions
+from raylite.protocol.regions import Regions
 
 REGIONS = ("enam", "wnam", "weur")
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import click
 
-from raylite.router.cli.main import main
+from raylite.cli.main import main
 from tools.reference.markdown import code, page
 
 WIDTH = 100

@@ -23,7 +23,7 @@ def render() -> str:
     sections = [
         f"## {kind.__name__}\n\n{Docstring(kind.__name__, kind.__doc__).markdown()}" for kind, _ in tree
     ]
-    return page("Errors", "the docstrings in policies/errors", INTRODUCTION, code(outline, "text"), *sections)
+    return page("Errors", "the docstrings in protocol/errors", INTRODUCTION, code(outline, "text"), *sections)
 
 
 def _tree(root: type[errors.Error], depth: int) -> Iterator[tuple[type[errors.Error], int]]:

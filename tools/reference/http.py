@@ -6,7 +6,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import Mock
 
-from raylite.router.http.application import application
+from raylite.gateway.http.application import application
 from tools.reference.markdown import page, table
 
 INTRODUCTION = """\

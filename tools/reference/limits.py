@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import griffe
 
-from raylite.policies import limits
+from raylite.protocol import limits
 from tools.reference.docstrings import Docstring
 from tools.reference.markdown import page, table
 
@@ -61,7 +61,7 @@ def render() -> str:
             meaning = Docstring(name, docstring and docstring.value).text
             rows.append((meaning, with_unit(name, getattr(limits, name))))
         blocks += [f"## {title}", table(("Limit", "Value"), rows)]
-    return page("Limits", "policies/limits.py", *blocks)
+    return page("Limits", "protocol/limits.py", *blocks)
 
 
 def with_unit(name: str, value: float) -> str:

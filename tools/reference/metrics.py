@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylite.policies.metrics import METRIC_INFO_BY_NAME
+from raylite.protocol.metrics import METRIC_INFO_BY_NAME
 from tools.reference.markdown import page, table
 
 INTRODUCTION = """\
@@ -21,5 +21,5 @@ def render() -> str:
     """Return docs/reference/metrics.md."""
     rows = [(f"`{name}`", *described) for name, described in METRIC_INFO_BY_NAME.items()]
     return page(
-        "Metrics", "policies/metrics.py", INTRODUCTION, table(("Metric", "Reported by", "Meaning"), rows)
+        "Metrics", "protocol/metrics.py", INTRODUCTION, table(("Metric", "Reported by", "Meaning"), rows)
     )

@@ -11,8 +11,8 @@ from typing import Any
 import griffe
 
 import raylite
-from raylite.policies.status import ActorStatus, Work
-from raylite.router.client.api import Running
+from raylite.client.api import Running
+from raylite.protocol.status import ActorStatus, Work
 from tools.reference.docstrings import Docstring, Undocumented, bullets
 from tools.reference.markdown import code, one_line, page
 

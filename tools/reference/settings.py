@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import griffe
 
-from raylite.policies import config
+from raylite.protocol import config
 from tools.reference.docstrings import Docstring
 from tools.reference.limits import with_unit
 from tools.reference.markdown import page, table
@@ -35,7 +35,7 @@ def render() -> str:
             bounds = " to ".join(_format(name, one) for one in config.RANGES_BY_SETTING[name])
         rows.append((f"`{name}`", _format(name, getattr(config.DEFAULT_CONFIG, name)), bounds, meaning))
     header = ("Name", "Default", "Range", "Meaning")
-    return page("Settings", "policies/config.py", INTRODUCTION, table(header, rows))
+    return page("Settings", "protocol/config.py", INTRODUCTION, table(header, rows))
 
 
 def _format(name: str, value: float | str) -> str:

@@ -15,18 +15,18 @@ from raylite.actors.features.calls.run import (
     FunctionCallContext,
     FunctionCallRunner,
 )
-from raylite.actors.platform.cancellation import cancelled_query_numbers
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import SEE_QUERIES_COMMAND_HINT
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import estimate_row_bytes
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.idempotency import must_store_outcome
 from raylite.actors.writer.jobs import GroupCommit, WriteJob
-from raylite.policies import limits
-from raylite.policies.errors import Cancelled, Error, Overloaded
-from raylite.policies.features.calls import Call, FunctionCallOutput
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol import limits
+from raylite.protocol.errors import Cancelled, Error, Overloaded
+from raylite.protocol.features.calls import Call, FunctionCallOutput
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.runtime.platform.cancellation import cancelled_query_numbers
+from raylite.runtime.platform.machine import boottime
 
 
 class FunctionCallGroup(GroupCommit):

@@ -11,10 +11,10 @@ from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.jobs import GroupCommit, RequeueWaitingJobsCallback, WriteJob
 from raylite.actors.writer.queries import QueryJob
-from raylite.policies.config import Config
-from raylite.policies.errors import Error, NotAllowed, UnsupportedVersion
-from raylite.policies.features.calls import PYTHON_VERSION, Call, FunctionCallFailure, FunctionCallOutput
-from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Error, NotAllowed, UnsupportedVersion
+from raylite.protocol.features.calls import PYTHON_VERSION, Call, FunctionCallFailure, FunctionCallOutput
+from raylite.protocol.query import Dialect, Failure, Mode, Query, Statement
 
 
 class FunctionCallJobFactory:

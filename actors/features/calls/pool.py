@@ -10,13 +10,13 @@ from typing import Final
 from raylite.actors.features.calls import process
 from raylite.actors.features.calls.process import ChildProcessHandle, describe_exit_status
 from raylite.actors.features.calls.protocol import FROM_PROCESS_CODEC
-from raylite.actors.platform import machine
-from raylite.actors.platform.child import PIPE_POLL_SECONDS, MessageChannel
-from raylite.actors.platform.machine import boottime, describe_exception
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import Error, Unreachable
-from raylite.policies.features.calls import Call
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.features.calls import Call
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.child import PIPE_POLL_SECONDS, MessageChannel
+from raylite.runtime.platform.machine import boottime, describe_exception
 
 ProcessAvailableCallback = Callable[[Error | None], None]
 """The callback of a database that waits for a function process.

@@ -7,11 +7,11 @@ import signal
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from raylite.actors.platform.child import ChildProcess, Pipe
-from raylite.policies.config import Config
-from raylite.policies.features.calls import IS_USER_FUNCTION_PROCESS_ENV_VAR
+from raylite.protocol.config import Config
+from raylite.protocol.features.calls import IS_USER_FUNCTION_PROCESS_ENV_VAR
+from raylite.runtime.platform.child import ChildProcess, Pipe
 
-_CHILD_PROCESS_MAIN_MODULE: Final = "raylite.router.function_process.child"
+_CHILD_PROCESS_MAIN_MODULE: Final = "raylite.client.function_process.child"
 
 
 class ChildProcessHandle(Pipe, Protocol):

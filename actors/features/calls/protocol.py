@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.platform.child import MessageCodec
-from raylite.policies import limits
-from raylite.policies.query import Answer, Failure, Mode, Statement
+from raylite.protocol import limits
+from raylite.protocol.query import Answer, Failure, Mode, Statement
+from raylite.runtime.platform.child import MessageCodec
 
 SHORT_CALL_THRESHOLD_SECONDS: Final = 0.005
 """A user's function that ends within this time is assumed to have used little memory, and delayed no other call."""

@@ -8,8 +8,8 @@ import msgspec
 
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies import limits
-from raylite.policies.query import Query
+from raylite.protocol import limits
+from raylite.protocol.query import Query
 
 _MSGPACK_ENCODER: Final = msgspec.msgpack.Encoder()
 _QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query)

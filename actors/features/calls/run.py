@@ -18,14 +18,11 @@ from raylite.actors.features.calls.protocol import (
     RunFunctionRequest,
 )
 from raylite.actors.features.calls.recording import QueryRecording
-from raylite.actors.platform.cancellation import cancelled_query_numbers
-from raylite.actors.platform.child import PIPE_POLL_SECONDS
-from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import (
     Cancelled,
     ConstraintError,
     Error,
@@ -36,8 +33,11 @@ from raylite.policies.errors import (
     PartlyApplied,
     TransactionLost,
 )
-from raylite.policies.features.calls import Call, FunctionCallOutput
-from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta, error_to_failure
+from raylite.protocol.features.calls import Call, FunctionCallOutput
+from raylite.protocol.query import Answer, Failure, Mode, Query, Rows, StatementMeta, error_to_failure
+from raylite.runtime.platform.cancellation import cancelled_query_numbers
+from raylite.runtime.platform.child import PIPE_POLL_SECONDS
+from raylite.runtime.platform.machine import boottime
 
 FUNCTION_CALL_TRANSACTION_ID: Final = b"calls"
 """The id of the interactive transaction that a group of `Database.call` functions shares."""

@@ -11,10 +11,10 @@ from typing import IO, Final
 
 import msgspec
 
-from raylite.actors.platform.machine import describe_exception
-from raylite.policies import limits
-from raylite.policies.errors import StorageFull
-from raylite.policies.features.feed import ChangeFeedEntry, FeedTable, TableHeaderEntry
+from raylite.protocol import limits
+from raylite.protocol.errors import StorageFull
+from raylite.protocol.features.feed import ChangeFeedEntry, FeedTable, TableHeaderEntry
+from raylite.runtime.platform.machine import describe_exception
 
 _MSGPACK_ARRAY_HEADER: Final = struct.Struct(">BI")
 _MSGPACK_ARRAY_32_MARKER: Final = 0xDD

@@ -15,15 +15,14 @@ from raylite.actors.features.feed.buffer import ChangeFeedBuffer
 from raylite.actors.features.feed.rows import PreupdateRowCorrector
 from raylite.actors.features.feed.store import ChangeFeedStore
 from raylite.actors.features.feed.tables import FeedSettingsPlanner, TableRename
-from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.authorizer import DDL_KEYWORDS
 from raylite.actors.sqlite.engine import Engine, WriteTransactionBody
 from raylite.actors.sqlite.extension import EngineExtension
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL
-from raylite.policies import limits
-from raylite.policies.errors import NotAllowed, ParameterError
-from raylite.policies.features.feed import (
+from raylite.protocol import limits
+from raylite.protocol.errors import NotAllowed, ParameterError
+from raylite.protocol.features.feed import (
     ALTER_FEED_SQL,
     TRANSACTION_ID_BYTES,
     FeedSettings,
@@ -31,8 +30,9 @@ from raylite.policies.features.feed import (
     FeedTable,
     RowChangeEntry,
 )
-from raylite.policies.query import Statement
-from raylite.policies.sql.tokens import first_word, quote_identifier
+from raylite.protocol.query import Statement
+from raylite.protocol.sql.tokens import first_word, quote_identifier
+from raylite.runtime.platform import machine
 
 _EMPTY_FEED_SETTINGS: Final = FeedSettings()
 

@@ -8,8 +8,8 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner, mark_as_cacheable_internal_sql
-from raylite.policies.features.feed import FeedTable
-from raylite.policies.sql.tokens import quote_identifier
+from raylite.protocol.features.feed import FeedTable
+from raylite.protocol.sql.tokens import quote_identifier
 
 _ROWID_COLUMN_ALIASES: Final = ("_rowid_", "rowid", "oid")
 

@@ -9,12 +9,11 @@ from typing import Final, cast
 import apsw
 import msgspec
 
-from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import enforces_foreign_keys, set_foreign_key_enforcement
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner, mark_as_cacheable_internal_sql
-from raylite.policies import limits
-from raylite.policies.features.feed import (
+from raylite.protocol import limits
+from raylite.protocol.features.feed import (
     CHANGES_TABLE,
     FEED_TABLE_PREFIX,
     ROW_OVERHEAD_BYTES,
@@ -22,6 +21,7 @@ from raylite.policies.features.feed import (
     TRANSACTION_ID_BYTES,
     FeedSettings,
 )
+from raylite.runtime.platform import machine
 
 _CREATE_TABLES_SQL: Final = f"""
     CREATE TABLE {SETTINGS_TABLE} (settings TEXT);

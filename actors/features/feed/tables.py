@@ -9,9 +9,9 @@ import apsw
 from msgspec.structs import replace
 
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner
-from raylite.policies import limits
-from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError, StatementError
-from raylite.policies.features.feed import (
+from raylite.protocol import limits
+from raylite.protocol.errors import LimitExceeded, NotAllowed, ParameterError, StatementError
+from raylite.protocol.features.feed import (
     FeedSettings,
     FeedSettingsChange,
     FeedTable,
@@ -19,7 +19,7 @@ from raylite.policies.features.feed import (
     SchemaChangeEntry,
     casefold_table_name,
 )
-from raylite.policies.features.vectors import is_vector_index_object
+from raylite.protocol.features.vectors import is_vector_index_object
 
 _XINFO_VIRTUAL_GENERATED_CODE: Final = 2
 """The value of `hidden` in `PRAGMA table_xinfo` for a VIRTUAL generated column."""

@@ -15,10 +15,10 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSqlRunner
-from raylite.policies import limits
-from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
-from raylite.policies.features.vector_guard import check_vector_object_access
-from raylite.policies.sql.tokens import TokenKind, quote_identifier, tokens, unquote_token
+from raylite.protocol import limits
+from raylite.protocol.errors import LimitExceeded, NotAllowed, StatementError
+from raylite.protocol.features.vector_guard import check_vector_object_access
+from raylite.protocol.sql.tokens import TokenKind, quote_identifier, tokens, unquote_token
 
 _INSERT_INTO_SCHEMA_PATTERN: Final = re.compile(
     r"""INSERT\s+INTO\s+["']?sqlite_(?:schema|master)["']?\s*\(""", re.IGNORECASE

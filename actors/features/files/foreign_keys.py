@@ -16,8 +16,8 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import set_foreign_key_enforcement
 from raylite.actors.sqlite.internal_sql import InternalSqlRunner
 from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS_PRAGMA
-from raylite.policies.errors import ConstraintError
-from raylite.policies.sql.tokens import quote_identifier
+from raylite.protocol.errors import ConstraintError
+from raylite.protocol.sql.tokens import quote_identifier
 
 _INSERT_KEYWORDS: Final = ("INSERT", "REPLACE")
 _AUTHORIZER_WRITE_ACTIONS: Final = frozenset(

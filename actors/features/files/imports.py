@@ -16,16 +16,12 @@ from raylite.actors.features.files.transfers import (
     ExportRequestHandler,
     SnapshotWithLogPosition,
 )
-from raylite.actors.platform import threads
-from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.storage.spool import ImportExportTempFile, ImportExportTempFolder
-from raylite.actors.stream.connection import Connection
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.jobs import InternalWriteJob, InternalWriteJobRunner
-from raylite.policies import limits
-from raylite.policies.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
-from raylite.policies.features.transfer import (
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
+from raylite.protocol.features.transfer import (
     CloseTransferRequest,
     ImportCommittedReply,
     ImportProgress,
@@ -40,6 +36,10 @@ from raylite.policies.features.transfer import (
     TransferRequest,
     UploadImportPartRequest,
 )
+from raylite.runtime.platform import threads
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.stop import CancellationToken
+from raylite.runtime.stream.connection import Connection
 
 ImportCounter = Callable[[int, int, int, float], None]
 """Receives the statements, rows read, rows written and milliseconds of each committed import."""

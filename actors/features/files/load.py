@@ -13,17 +13,17 @@ from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.files.sqlite_file import import_sqlite_file
 from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import SqlFileTransaction
-from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.authorizer import USE_SAVEPOINT_ADVICE, USE_TRANSACTION_ADVICE
 from raylite.actors.sqlite.connection import immutable_uri_and_flags
 from raylite.actors.sqlite.engine import Engine, WriteTransactionBody
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies import limits
-from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
-from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
-from raylite.policies.sql.splitting import SqlFileStatement, read_sql_file_statements
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NotAllowed, ParameterError, StatementError
+from raylite.protocol.features.transfer import TransferFormat
+from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
+from raylite.protocol.sql.splitting import SqlFileStatement, read_sql_file_statements
+from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _MAX_ERROR_MESSAGE_CHARACTERS: Final = 400
 _COUNT_USER_OBJECTS_SQL: Final = (

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raylite.policies.features.transfer import UNNAMED_IMPORT_FILE_DISPLAY_NAME, TransferFormat
-from raylite.policies.query import Rows
+from raylite.protocol.features.transfer import UNNAMED_IMPORT_FILE_DISPLAY_NAME, TransferFormat
+from raylite.protocol.query import Rows
 
 
 @dataclass(slots=True)

@@ -13,11 +13,11 @@ from raylite.actors.features.vectors.files import (
     check_schema_has_no_vector_index,
     replace_indexes_with_rebuild_requests,
 )
-from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.apsw_types import Connection, cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.errors import Error, ParameterError
+from raylite.protocol.errors import Error, ParameterError
+from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 _REQUIRED_PRAGMA_VALUES: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
 """The PRAGMA values that an imported file must have.

@@ -1,4 +1,4 @@
-"""Insert uploaded rows into one table in one transaction. `policies.features.table_load` has the file format."""
+"""Insert uploaded rows into one table in one transaction. `protocol.features.table_load` has the file format."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ import apsw
 import msgspec
 
 from raylite.actors.features.files.load_state import FileLoadState
-from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.transfer_files import translate_temp_file_os_errors
 from raylite.actors.sqlite.connection import enforces_foreign_keys, set_foreign_key_enforcement
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import sqlite_extended_result_code
-from raylite.policies import limits
-from raylite.policies.errors import ConstraintError, ParameterError, StatementError
-from raylite.policies.features.table_load import (
+from raylite.protocol import limits
+from raylite.protocol.errors import ConstraintError, ParameterError, StatementError
+from raylite.protocol.features.table_load import (
     CHUNK_LENGTH_FIELD_BYTES,
     STAGED_ROWS_LOADED_MARKER,
     BulkLoadTarget,
     RowChunk,
     StagingTableRowChunks,
 )
-from raylite.policies.features.vector_guard import check_not_vector_table
-from raylite.policies.query import Value
-from raylite.policies.sql.tokens import quote_identifier
+from raylite.protocol.features.vector_guard import check_not_vector_table
+from raylite.protocol.query import Value
+from raylite.protocol.sql.tokens import quote_identifier
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
 
 DecodedMessageT = TypeVar("DecodedMessageT")
 

@@ -21,8 +21,8 @@ from raylite.actors.sqlite.pragmas import (
     is_pragma_value_on,
     parse_pragma,
 )
-from raylite.policies.errors import StatementError
-from raylite.policies.sql.tokens import first_word, tokens
+from raylite.protocol.errors import StatementError
+from raylite.protocol.sql.tokens import first_word, tokens
 
 _BEGIN_OR_COMMIT_PATTERN: Final = re.compile(
     r"(?:BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?|COMMIT|END)(?: TRANSACTION(?: [^ ;]+)?)?(?: ;)?"

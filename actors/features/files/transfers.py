@@ -12,21 +12,21 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.platform import threads
-from raylite.actors.platform.machine import token_hex
-from raylite.actors.platform.stop import CancellationToken
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.spool import ImportExportTempFile, ImportExportTempFolder
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, Overloaded, Unreachable
-from raylite.policies.features.transfer import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error, Overloaded, Unreachable
+from raylite.protocol.features.transfer import (
     CloseTransferRequest,
     ExportedFilePart,
     ReadExportPartRequest,
     StartExportRequest,
     TransferOpenedReply,
 )
+from raylite.runtime.platform import threads
+from raylite.runtime.platform.machine import token_hex
+from raylite.runtime.platform.stop import CancellationToken
 
 
 class ImportOrExport(Protocol):

@@ -6,8 +6,8 @@ import asyncio
 import heapq
 from typing import Final
 
-from raylite.actors.platform.machine import boottime
-from raylite.policies import limits
+from raylite.protocol import limits
+from raylite.runtime.platform.machine import boottime
 
 _TIMER_RESOLUTION_SECONDS: Final = 0.001
 

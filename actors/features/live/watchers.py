@@ -16,17 +16,13 @@ from msgspec.structs import replace
 
 from raylite.actors.core.history import LogHistory
 from raylite.actors.features.live.budget import LiveQueryCpuBudget
-from raylite.actors.platform import machine
-from raylite.actors.platform.cancellation import cancel_query_by_number
-from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.connection import DeferredReply
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, Invalid, LimitExceeded, NotAllowed, Overloaded, Unreachable
-from raylite.policies.features.watch import hash_query_results
-from raylite.policies.query import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error, Invalid, LimitExceeded, NotAllowed, Overloaded, Unreachable
+from raylite.protocol.features.watch import hash_query_results
+from raylite.protocol.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
@@ -36,6 +32,10 @@ from raylite.policies.query import (
     error_from_failure,
     error_to_failure,
 )
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.cancellation import cancel_query_by_number
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.stream.connection import DeferredReply
 
 CommittedPositionGetter = Callable[[], tuple[Bookmark, LogHistory]]
 """A function that returns a committed log position which every later read sees, and the log's history.

@@ -9,13 +9,13 @@ from math import inf, log2
 import msgspec
 
 from raylite.actors.features.usage.outbox import UsageOutbox
-from raylite.actors.platform.machine import boottime, wall_seconds, wall_us
-from raylite.policies import limits
-from raylite.policies.features.usage import BUCKETS_PER_DOUBLING, HOUR_SECONDS, UsageSample
-from raylite.policies.query import Rows, Statement
-from raylite.policies.read_counts import KEY_FOR_STATEMENTS_OVER_LIMIT, InProcessReadCounts
-from raylite.policies.sql.fingerprints import replace_literals_with_placeholders
-from raylite.policies.status import StatementTotals
+from raylite.protocol import limits
+from raylite.protocol.features.usage import BUCKETS_PER_DOUBLING, HOUR_SECONDS, UsageSample
+from raylite.protocol.query import Rows, Statement
+from raylite.protocol.read_counts import KEY_FOR_STATEMENTS_OVER_LIMIT, InProcessReadCounts
+from raylite.protocol.sql.fingerprints import replace_literals_with_placeholders
+from raylite.protocol.status import StatementTotals
+from raylite.runtime.platform.machine import boottime, wall_seconds, wall_us
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raylite.actors.platform.machine import token_hex
-from raylite.policies import limits
-from raylite.policies.features.usage import ReportId, UsageReport, UsageSample, statement_label
-from raylite.policies.jurisdictions import id_suffix_of
-from raylite.policies.lru import BoundedStringKeyCache
+from raylite.protocol import limits
+from raylite.protocol.features.usage import ReportId, UsageReport, UsageSample, statement_label
+from raylite.protocol.jurisdictions import id_suffix_of
+from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.runtime.platform.machine import token_hex
 
 _SAMPLES_PER_REPORT: Final = 50
 """A report is one transaction of the catalogue, for which wakes and other changes wait."""

@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
-from raylite.policies import limits
-from raylite.policies.features.vectors import (
+from raylite.protocol import limits
+from raylite.protocol.features.vectors import (
     DISTANCE_FUNCTIONS,
     INDEX_DDL_REQUESTS_TABLE,
     VECTOR_SCHEMA_OBJECT_PREFIX,

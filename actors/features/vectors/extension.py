@@ -16,14 +16,14 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import QUERY_ERRORS
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.extension import EngineExtension
-from raylite.policies.errors import Error
-from raylite.policies.features.vectors import (
+from raylite.protocol.errors import Error
+from raylite.protocol.features.vectors import (
     INDEX_DDL_REQUESTS_SCHEMA_SQL,
     INSERT_INDEX_REQUEST_SQL,
     VECTOR_SCHEMA_OBJECT_PREFIX,
 )
-from raylite.policies.query import Statement
-from raylite.policies.sql.tokens import first_word
+from raylite.protocol.query import Statement
+from raylite.protocol.sql.tokens import first_word
 
 _ALTER_OR_TRIGGER_PATTERN: Final = re.compile("ALTER|TRIGGER", re.IGNORECASE)
 

@@ -13,15 +13,15 @@ import msgspec
 
 from raylite.actors.features.vectors import catalog
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.policies.errors import ParameterError
-from raylite.policies.features.vector_guard import creates_index_ddl_requests_table, vector_object_names_in
-from raylite.policies.features.vectors import (
+from raylite.protocol.errors import ParameterError
+from raylite.protocol.features.vector_guard import creates_index_ddl_requests_table, vector_object_names_in
+from raylite.protocol.features.vectors import (
     INDEX_DDL_REQUESTS_SCHEMA_SQL,
     INDEX_DDL_REQUESTS_TABLE,
     VECTOR_SCHEMA_OBJECT_PREFIX,
     VectorIndexRequest,
 )
-from raylite.policies.sql.tokens import quote_identifier, tokens, unquote_token
+from raylite.protocol.sql.tokens import quote_identifier, tokens, unquote_token
 
 _IS_VECTOR_SCHEMA_OBJECT_SQL: Final = (
     f"CAST(name AS TEXT) LIKE '{VECTOR_SCHEMA_OBJECT_PREFIX.replace('_', '~_')}%' ESCAPE '~'"

@@ -17,9 +17,9 @@ from raylite.actors.features.vectors import catalog, vec1
 from raylite.actors.features.vectors.catalog import VectorIndexBuild
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.extension import EngineExtension
-from raylite.policies import limits
-from raylite.policies.errors import ParameterError
-from raylite.policies.features.vectors import (
+from raylite.protocol import limits
+from raylite.protocol.errors import ParameterError
+from raylite.protocol.features.vectors import (
     MAX_SQUARED_NORM,
     MIN_RERANK_CANDIDATES_PER_RESULT,
     TOP_K_FOR_INDEX_TUNING,
@@ -27,7 +27,7 @@ from raylite.policies.features.vectors import (
     VectorIndexRequest,
     describe_invalid_vector,
 )
-from raylite.policies.query import Value
+from raylite.protocol.query import Value
 
 VALIDATE_VECTOR_FUNCTION_NAME: Final = "raylite_vector_check"
 ROW_CHANGED_FUNCTION_NAME: Final = "raylite_vector_changed"

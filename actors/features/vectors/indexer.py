@@ -18,8 +18,8 @@ from raylite.actors.features.vectors.catalog import (
     case_folded_column_key,
 )
 from raylite.actors.sqlite.apsw_types import Connection, Row
-from raylite.policies import limits
-from raylite.policies.features.vectors import (
+from raylite.protocol import limits
+from raylite.protocol.features.vectors import (
     INDEX_DDL_REQUESTS_TABLE,
     MIN_RERANK_CANDIDATES_PER_RESULT,
     VECTOR_ELEMENT_BYTES,
@@ -27,8 +27,8 @@ from raylite.policies.features.vectors import (
     is_vector_index_object,
     valid_vector_condition_sql,
 )
-from raylite.policies.query import Value
-from raylite.policies.sql.tokens import quote_identifier
+from raylite.protocol.query import Value
+from raylite.protocol.sql.tokens import quote_identifier
 
 _MIN_ROWID: Final = -(1 << 63)
 _MAX_ROWID: Final = (1 << 63) - 1

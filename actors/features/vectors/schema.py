@@ -8,8 +8,8 @@ from typing import Final
 from raylite.actors.features.vectors.catalog import VectorIndexBuild
 from raylite.actors.features.vectors.functions import ROW_CHANGED_FUNCTION_NAME, VALIDATE_VECTOR_FUNCTION_NAME
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.policies.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL, squared_norm_sql
-from raylite.policies.sql.tokens import quote_identifier
+from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL, squared_norm_sql
+from raylite.protocol.sql.tokens import quote_identifier
 
 _TRIGGER_NAME_SUFFIXES: Final = ("insert", "update", "delete", "before_insert", "before_update")
 _UNIQUE_CONSTRAINTS_SQL: Final = """SELECT i.name, c.name, c.coll FROM pragma_index_list(?) AS i,

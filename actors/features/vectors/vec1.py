@@ -17,9 +17,9 @@ import msgspec
 from apsw import sqlite_extra
 
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.policies import limits
-from raylite.policies.errors import NotAllowed
-from raylite.policies.features.vectors import MAX_SQUARED_NORM, VECTOR_ELEMENT_BYTES
+from raylite.protocol import limits
+from raylite.protocol.errors import NotAllowed
+from raylite.protocol.features.vectors import MAX_SQUARED_NORM, VECTOR_ELEMENT_BYTES
 
 EXTENSION_PATH: Final = sqlite_extra.path("vec1") if sqlite_extra.has("vec1") else None
 _REFUSED_FUNCTION_ADVICE: Final = {

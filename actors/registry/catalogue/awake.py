@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Generator
 
-from raylite.policies.catalogue import DatabaseEntry, DatabaseState
-from raylite.policies.hosting import PrimaryOrReplicaConfig
-from raylite.policies.system import (
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.protocol.hosting import PrimaryOrReplicaConfig
+from raylite.protocol.system import (
     PrimaryConfig,
     ReplicaConfig,
     database_of_actor,

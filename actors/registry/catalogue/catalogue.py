@@ -7,20 +7,20 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 import msgspec
 
 from raylite.actors.registry.catalogue import schema
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabaseState, Fork
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.database_limits import NO_LIMITS, VersionedLimits
-from raylite.policies.errors import (
+from raylite.policies.placement.location import only_allowed
+from raylite.policies.placement.replication import ReplicationSetting
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState, Fork
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
+from raylite.protocol.errors import (
     ConstraintError,
     Corrupt,
     DatabaseExists,
     DatabaseNotFound,
     NotAllowed,
 )
-from raylite.policies.placement.location import only_allowed
-from raylite.policies.placement.replication import ReplicationSetting
-from raylite.policies.query import (
+from raylite.protocol.query import (
     RESEND_AS_WRITE_RESPONSE,
     Answer,
     Failure,
@@ -30,8 +30,8 @@ from raylite.policies.query import (
     Value,
     error_from_failure,
 )
-from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import RecoveryPoint
+from raylite.protocol.quorum import Members
+from raylite.protocol.rebuilt import RecoveryPoint
 
 DATABASE_COLUMNS = "id, name, members, region, replicas, replication, created_us, state, placement, hosts"
 _SELECT_DATABASES_SQL = (

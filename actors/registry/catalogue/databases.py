@@ -12,11 +12,11 @@ import msgspec
 
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabaseState
-from raylite.policies.errors import DatabaseNotFound, Unreachable
-from raylite.policies.quorum import Members
-from raylite.policies.rebuilt import RecoveryPoint
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.protocol.errors import DatabaseNotFound, Unreachable
+from raylite.protocol.quorum import Members
+from raylite.protocol.rebuilt import RecoveryPoint
 
 _DATABASE_LOCK_TIMEOUT_SECONDS: Final = 2 * limits.ACTOR_START_TIMEOUT_SECONDS
 """Time that a change waits for earlier changes to the same database."""

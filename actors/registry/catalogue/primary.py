@@ -6,15 +6,15 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.actors import RegistryMethodsForActors
-from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.primary import Primary
-from raylite.policies.config import Config
-from raylite.policies.query import Answer, Failure, Query
-from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus
-from raylite.policies.system import REGISTRY_ACTOR_NAME, PrimaryConfig, Settings
+from raylite.protocol.config import Config
+from raylite.protocol.query import Answer, Failure, Query
+from raylite.protocol.quorum import Members
+from raylite.protocol.status import ActorStatus
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, PrimaryConfig, Settings
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.actors import RegistryMethodsForActors
+from raylite.runtime.ports.cluster import ActorEnvironment
 
 
 class CataloguePrimary(Primary):

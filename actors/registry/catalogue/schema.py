@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from raylite.policies.errors import ConstraintError, OutcomeUnknown
-from raylite.policies.query import Statement, Value
-from raylite.policies.versions import check_stored_format_version
+from raylite.protocol.errors import ConstraintError, OutcomeUnknown
+from raylite.protocol.query import Statement, Value
+from raylite.protocol.versions import check_stored_format_version
 
 SqlTransactionRunner = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 """Runs statements in one durable transaction, and returns the rows of the last."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from raylite.actors.platform import log
-from raylite.policies import limits
-from raylite.policies.errors import ConstraintError, NotAllowed
-from raylite.policies.query import Value
-from raylite.policies.tokens import Scope, Token
+from raylite.protocol import limits
+from raylite.protocol.errors import ConstraintError, NotAllowed
+from raylite.protocol.query import Value
+from raylite.protocol.tokens import Scope, Token
+from raylite.runtime.platform import log
 
 SqlStatementRunner = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 """Runs one statement with its parameters in the catalogue, and returns its rows. A write is durable on return."""

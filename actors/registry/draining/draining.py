@@ -13,19 +13,19 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
 
-from raylite.actors.platform import log
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
 from raylite.actors.registry.draining.follower_replacement import DrainingFollowerReplacer
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.audit import FollowerLogAudit
-from raylite.policies import limits
-from raylite.policies.errors import DrainIncomplete, Error, NotAllowed
 from raylite.policies.placement.draining import has_usable_node_after_drain
-from raylite.policies.status import DrainStatus, SystemOverview
-from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, FollowerLocation, Node, Settings
+from raylite.protocol import limits
+from raylite.protocol.errors import DrainIncomplete, Error, NotAllowed
+from raylite.protocol.status import DrainStatus, SystemOverview
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, FollowerLocation, Node, Settings
+from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 _NO_OTHER_NODE_MESSAGE = "there is no other node that raylite may use"
 

@@ -8,10 +8,6 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raylite.actors.host.host import Host
-from raylite.actors.platform import log
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
-from raylite.actors.ports.rpc import actor_display_name
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
@@ -21,16 +17,20 @@ from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECOND
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import SpawnTaskCallback
-from raylite.policies import limits
-from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
-from raylite.policies.system import (
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
+from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
     Settings,
     database_of_actor,
     primary_actor_name,
 )
+from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
+from raylite.runtime.ports.rpc import actor_display_name
 
 ItemT = TypeVar("ItemT")
 

@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
@@ -16,11 +15,12 @@ from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFORE_EVICTION, Hibernator
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.service.service import ActorService
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
-from raylite.policies.quorum import Members
-from raylite.policies.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import DatabaseNotFound, Error, Unreachable
+from raylite.protocol.quorum import Members
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, primary_actor_name
+from raylite.runtime.ports.cluster import Cluster
 
 _MAX_DATABASES_REPLACING_FOLLOWERS: Final = 64
 _DATABASES_PER_CATALOGUE_READ: Final = 8 * _MAX_DATABASES_REPLACING_FOLLOWERS

@@ -8,20 +8,20 @@ from collections.abc import Sequence
 
 from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.cold.recovery import log_start_after_recovery
-from raylite.actors.core import messages as m
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Error, Unreachable
-from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.placement.followers import choose_followers
 from raylite.policies.placement.location import follower_regions
-from raylite.policies.quorum import Member, Members, is_quorum
-from raylite.policies.regions import Regions
-from raylite.policies.system import FollowerLocation
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.protocol.quorum import Member, Members, is_quorum
+from raylite.protocol.regions import Regions
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.log_base import LogBase
+from raylite.protocol.system import FollowerLocation
 
 _BOOTSTRAPPED_LOG_CACHE_SIZE = 4096
 """Number of new logs that are remembered, so that a database's first wake need not bootstrap its log again."""

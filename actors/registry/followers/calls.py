@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 
-from raylite.actors.core import messages as m
 from raylite.actors.registry.supervision.supervisor import FOLLOWER_PROBE_TIMEOUT_SECONDS
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.quorum import Member
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.quorum import Member
+from raylite.protocol.replication import messages as m
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import Connection
 
 SendRequest = Callable[[str, WireMessage], Awaitable[object]]
 """Sends one request to the named actor and returns the response, or raises an `Error`."""

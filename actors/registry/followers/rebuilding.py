@@ -18,16 +18,16 @@ from raylite.actors.cold.names import archive_folder
 from raylite.actors.cold.recovery import RecoveryStagingStore, plan_recovery, upload_epoch_start_entry
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.uploader import chunks_before_clock_regression
-from raylite.actors.core import messages as m
-from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.policies import limits
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Corrupt, Error, NotAllowed
-from raylite.policies.quorum import Member, Members, is_quorum
-from raylite.policies.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
-from raylite.policies.system import REGISTRY_DATABASE_NAME, Settings
+from raylite.protocol import limits
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Corrupt, Error, NotAllowed
+from raylite.protocol.quorum import Member, Members, is_quorum
+from raylite.protocol.rebuilt import RebuiltDatabase, RecoveryPoint, RecoveryReport
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import REGISTRY_DATABASE_NAME, Settings
+from raylite.runtime.platform.machine import boottime, token_hex
 
 FollowerRequestSender = Callable[
     [str, m.LogStatusRequest | m.FindMissingLogsRequest | m.ReadChunksRequest], Awaitable[object]

@@ -9,10 +9,6 @@ from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
-from raylite.policies import limits
-from raylite.policies.errors import Error
 from raylite.policies.placement.location import sites_in
 from raylite.policies.placement.storage_nodes import (
     MAX_FOLLOWER_SPREAD_REQUEST,
@@ -22,7 +18,11 @@ from raylite.policies.placement.storage_nodes import (
     nodes_eligible_for_followers,
     nodes_for_non_follower_actors,
 )
-from raylite.policies.system import FollowerLocation, Node, NodeSuitability
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.system import FollowerLocation, Node, NodeSuitability
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 GetMonotonicSeconds = Callable[[], float]
 

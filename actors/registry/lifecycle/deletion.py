@@ -7,15 +7,15 @@ import contextlib
 import math
 from collections.abc import Callable
 
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.lifecycle.hibernation import quiesce_primary
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.database_limits import check_not_protected
-from raylite.policies.errors import DatabaseNotFound, Error
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.database_limits import check_not_protected
+from raylite.protocol.errors import DatabaseNotFound, Error
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 
 class DatabaseDeleter:

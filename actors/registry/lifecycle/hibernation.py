@@ -8,19 +8,19 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_always_on_replicas
 from raylite.actors.service.service import ActorService, SpawnTaskCallback
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabaseState
-from raylite.policies.errors import Error
-from raylite.policies.hosting import HostActorLoadReport
 from raylite.policies.placement.hosts import guest_count_to_evict
-from raylite.policies.quorum import Members
-from raylite.policies.system import database_of_actor, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.protocol.errors import Error
+from raylite.protocol.hosting import HostActorLoadReport
+from raylite.protocol.quorum import Members
+from raylite.protocol.system import database_of_actor, primary_actor_name
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 MIN_IDLE_SECONDS_BEFORE_EVICTION: Final = 0.25
 """Minimum idle time before a host evicts a primary or replica. The client that woke it may still be connecting."""

@@ -12,21 +12,21 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.platform import machine
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.service.service import SpawnTaskCallback
-from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
 from raylite.policies.placement.location import plan_follower_swaps
-from raylite.policies.regions import Regions
-from raylite.policies.system import primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import DatabaseNotFound, Error, Unreachable
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import primary_actor_name
+from raylite.runtime.platform import machine
+from raylite.runtime.ports.cluster import Cluster
 
 _RETRY_BACKOFF: Final = Backoff(1.0, 15.0)
 _MAX_CONCURRENT_MOVES: Final = 8

@@ -11,13 +11,11 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.retention import advance_lagging_retention_clock, delete_archive, find_orphaned_forks
 from raylite.actors.cold.store import Store
-from raylite.actors.core import messages as m
-from raylite.actors.platform.machine import boottime
 from raylite.actors.registry.catalogue.catalogue import Catalogue, DeletedDatabase, Tombstone
-from raylite.policies.catalogue import Fork
-from raylite.policies.errors import Error, NotAllowed, Unavailable
-from raylite.policies.jurisdictions import Jurisdiction, id_suffix_of
-from raylite.policies.limits import (
+from raylite.protocol.catalogue import Fork
+from raylite.protocol.errors import Error, NotAllowed, Unavailable
+from raylite.protocol.jurisdictions import Jurisdiction, id_suffix_of
+from raylite.protocol.limits import (
     COLD_RETENTION_CHECK_SECONDS,
     COLD_STORAGE_MAX_RETRY_SECONDS,
     DROP_LOG_REQUEST_RESEND_SECONDS,
@@ -25,7 +23,9 @@ from raylite.policies.limits import (
     MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,
 )
-from raylite.policies.system import Settings
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import Settings
+from raylite.runtime.platform.machine import boottime
 
 SendDropRequest = Callable[[str, m.DeleteDatabaseLogRequest], Awaitable[object]]
 

@@ -7,21 +7,21 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from raylite.actors.platform import log
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.service.service import ActorService, SpawnTaskCallback
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.config import Config
-from raylite.policies.errors import Error
-from raylite.policies.hosting import HostActorLoadReport, PlacementMode
 from raylite.policies.placement import promotion
 from raylite.policies.placement.hosts import effective_placement_mode, max_databases_with_own_actors
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Error
+from raylite.protocol.hosting import HostActorLoadReport, PlacementMode
+from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 _MOVE_RETRY_SECONDS: Final = 15.0
 """Time before a failed move of a database is tried again. Each attempt pauses the database's queries."""

@@ -9,9 +9,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from raylite.actors.host.host import Host
-from raylite.actors.platform import log
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
@@ -19,17 +16,20 @@ from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import SpawnTaskCallback
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.hosting import (
+from raylite.policies.placement.hosts import HostActorOccupancy
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.hosting import (
     HostActorAssignments,
     HostActorLoadReport,
     HostGroup,
     PrimaryOrReplicaConfig,
 )
-from raylite.policies.placement.hosts import HostActorOccupancy
-from raylite.policies.quorum import majority
-from raylite.policies.restarts import RestartCause
+from raylite.protocol.quorum import majority
+from raylite.protocol.restarts import RestartCause
+from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 HOST_REPORT_LONG_POLL_SECONDS: Final = 1.0
 """Duration of one long poll for a host's report."""

@@ -8,8 +8,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from itertools import count
 from typing import Final
 
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
@@ -17,10 +15,6 @@ from raylite.actors.registry.placement.host_supervisor import HostSupervisor, Ho
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import SpawnTaskCallback
-from raylite.policies import limits
-from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.hosting import HostActorLoadReport, HostGroup
-from raylite.policies.lru import BoundedStringKeyCache
 from raylite.policies.placement.hosts import (
     HostActorOccupancy,
     choose_host_actor,
@@ -28,7 +22,13 @@ from raylite.policies.placement.hosts import (
     choose_node_for_host_actor,
     needs_another_host_actor,
 )
-from raylite.policies.system import Node, Settings, database_of_actor, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.errors import Overloaded, Unreachable
+from raylite.protocol.hosting import HostActorLoadReport, HostGroup
+from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.protocol.system import Node, Settings, database_of_actor, primary_actor_name
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 _FREE_SLOT_WAIT_SECONDS: Final = 3.0
 """Time that a primary or replica waits for a slot while all hosts are full."""

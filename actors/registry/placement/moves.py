@@ -14,9 +14,6 @@ from typing import Final
 import msgspec
 
 from raylite.actors.follower.follower import Follower
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
@@ -24,14 +21,17 @@ from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.service.service import ActorService
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabaseState
-from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
-from raylite.policies.hosting import HostGroup, PlacementMode
 from raylite.policies.placement.location import sites_in
-from raylite.policies.regions import Regions
-from raylite.policies.status import PRIMARY_BLOCKED_STATE
-from raylite.policies.system import FollowerLocation, database_of_actor, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.protocol.errors import DatabaseNotFound, Error, Unreachable
+from raylite.protocol.hosting import HostGroup, PlacementMode
+from raylite.protocol.regions import Regions
+from raylite.protocol.status import PRIMARY_BLOCKED_STATE
+from raylite.protocol.system import FollowerLocation, database_of_actor, primary_actor_name
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 PRIMARY_DRAIN_TIMEOUT_SECONDS: Final = 2.0
 """Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""

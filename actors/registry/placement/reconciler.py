@@ -10,8 +10,6 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.platform import machine
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.awake import (
     primary_config,
@@ -26,17 +24,19 @@ from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.start_queue import CONCURRENT_STARTS_PER_NODE, ActorStartQueue
 from raylite.actors.service.service import SpawnTaskCallback
-from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.catalogue import DatabaseEntry, DatabaseState
-from raylite.policies.config import Config
-from raylite.policies.errors import Error
-from raylite.policies.hosting import HostGroup, PlacementMode
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement.hosts import effective_placement_mode
 from raylite.policies.placement.location import only_allowed
 from raylite.policies.placement.replication import ReplicationMode, ReplicationSetting
-from raylite.policies.system import database_of_actor, primary_actor_name, replica_actor_name
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Error
+from raylite.protocol.hosting import HostGroup, PlacementMode
+from raylite.protocol.system import database_of_actor, primary_actor_name, replica_actor_name
+from raylite.runtime.platform import machine
+from raylite.runtime.ports.cluster import Cluster
 
 _RECONCILE_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 _MAX_LISTED_PROBLEMS: Final = 10

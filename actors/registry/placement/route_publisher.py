@@ -6,16 +6,16 @@ import asyncio
 import contextlib
 from typing import Final
 
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.routing.routing import Routing
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseState, RoutingTable
-from raylite.policies.errors import Error
-from raylite.policies.system import ROUTING_ACTOR_NAME
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseState, RoutingTable
+from raylite.protocol.errors import Error
+from raylite.protocol.system import ROUTING_ACTOR_NAME
+from raylite.runtime.ports.cluster import Cluster
 
 _ROUTE_UPDATE_COALESCE_SECONDS: Final = 0.1
 """Pause after each update of the routing actor, so that route changes are sent in batches."""

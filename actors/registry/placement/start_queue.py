@@ -10,11 +10,11 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.service.service import ActorService, SpawnTaskCallback
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.system import database_of_actor, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.system import database_of_actor, primary_actor_name
+from raylite.runtime.ports.cluster import Cluster
 
 CONCURRENT_STARTS_PER_NODE: Final = 2
 """Number of dedicated actors that may start at a time for each node. A node with more CPUs allows one for each CPU."""

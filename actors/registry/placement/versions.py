@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylite.policies.hosting import ASSIGNMENT_VERSION_COUNTER_BITS
+from raylite.protocol.hosting import ASSIGNMENT_VERSION_COUNTER_BITS
 
 
 class MessageVersionCounter:

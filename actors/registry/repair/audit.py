@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
-from raylite.actors.core import messages as m
-from raylite.actors.platform.machine import boottime
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Error
-from raylite.policies.quorum import Members
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Error
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication import messages as m
+from raylite.runtime.platform.machine import boottime
 
 DATABASES_PER_AUDIT_PAGE: Final = 1000
 """Number of databases that one audit step checks. A step blocks the registry's event loop for a few milliseconds."""

@@ -6,8 +6,6 @@ import asyncio
 import contextlib
 from typing import Final
 
-from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
@@ -15,10 +13,12 @@ from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.actors.service.service import SpawnTaskCallback
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Error
-from raylite.policies.system import primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Error
+from raylite.protocol.system import primary_actor_name
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.cluster import Cluster
 
 _MAX_CONCURRENT_LOG_BOOTSTRAPS: Final = 8
 """Maximum number of hosted databases whose logs are bootstrapped again within `limits.PRIMARY_UNRESPONSIVE_SECONDS`."""

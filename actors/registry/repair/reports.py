@@ -11,10 +11,10 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Error
-from raylite.policies.system import database_of_actor, primary_actor_name, replica_actor_name
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Error
+from raylite.protocol.system import database_of_actor, primary_actor_name, replica_actor_name
 
 
 class FailureReportHandler:

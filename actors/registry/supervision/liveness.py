@@ -14,14 +14,14 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from raylite.actors.follower.follower import Follower
-from raylite.actors.platform import machine
-from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.progress import LOOP_STALL_THRESHOLD_SECONDS, EventLoopHealth
-from raylite.actors.ports.cluster import ActorProcessState, Cluster
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.restarts import RestartCause
-from raylite.policies.system import FollowerLocation
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.restarts import RestartCause
+from raylite.protocol.system import FollowerLocation
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.progress import LOOP_STALL_THRESHOLD_SECONDS, EventLoopHealth
+from raylite.runtime.ports.cluster import ActorProcessState, Cluster
 
 ResultT = TypeVar("ResultT")
 

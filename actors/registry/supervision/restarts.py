@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from raylite.actors.platform import log
-from raylite.actors.platform.machine import wall_seconds
-from raylite.policies.hosting import is_primary_or_replica
-from raylite.policies.restarts import Restart, RestartCause
-from raylite.policies.system import database_of_actor
+from raylite.protocol.hosting import is_primary_or_replica
+from raylite.protocol.restarts import Restart, RestartCause
+from raylite.protocol.system import database_of_actor
+from raylite.runtime.platform import log
+from raylite.runtime.platform.machine import wall_seconds
 
 _MAX_RESTART_DETAIL_CHARACTERS: Final = 2000
 """Maximum length of the detail in a restart's log message.

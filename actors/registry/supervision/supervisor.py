@@ -11,18 +11,18 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
-from raylite.actors.core import messages as m
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector
 from raylite.actors.service.service import ActorService
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import Error
-from raylite.policies.quorum import Member, Members, has_quorum_without
-from raylite.policies.restarts import RestartCause
-from raylite.policies.status import PRIMARY_BLOCKED_STATE
-from raylite.policies.system import REGISTRY_ACTOR_NAME, PrimaryConfig, primary_actor_name, replica_actor_name
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import Error
+from raylite.protocol.quorum import Member, Members, has_quorum_without
+from raylite.protocol.replication import messages as m
+from raylite.protocol.restarts import RestartCause
+from raylite.protocol.status import PRIMARY_BLOCKED_STATE
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, PrimaryConfig, primary_actor_name, replica_actor_name
+from raylite.runtime.ports.cluster import Cluster
 
 GetPrimaryConfig = Callable[[DatabaseEntry], PrimaryConfig]
 FetchDatabaseLogStatus = Callable[[str, Member], Awaitable[object]]

@@ -8,15 +8,15 @@ from contextlib import suppress
 from itertools import compress
 from typing import Final
 
-from raylite.actors.ports.actors import UsageReporter
-from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.usage import store
 from raylite.actors.registry.usage.queries import build_statement
-from raylite.policies import limits
-from raylite.policies.errors import Error, Overloaded
-from raylite.policies.features.usage import HOUR_SECONDS, ReportId, UsageQuery, UsageRows, is_statement_label
-from raylite.policies.lru import BoundedStringKeyCache
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, Overloaded
+from raylite.protocol.features.usage import HOUR_SECONDS, ReportId, UsageQuery, UsageRows, is_statement_label
+from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.runtime.ports.actors import UsageReporter
+from raylite.runtime.ports.cluster import Cluster
 
 _REMEMBERED_ACTORS: Final = 10_000
 _CONCURRENT_REPORT_WRITES: Final = 4

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.registry.usage.store import SUMMED_COLUMNS, oldest_kept_hour, to_json
-from raylite.policies.features.usage import (
+from raylite.protocol.features.usage import (
     BUCKETS_PER_DOUBLING,
     DAY_SECONDS,
     HOUR_SECONDS,
@@ -15,7 +15,7 @@ from raylite.policies.features.usage import (
     Junction,
     UsageQuery,
 )
-from raylite.policies.query import Statement, Value
+from raylite.protocol.query import Statement, Value
 
 _DIMENSIONS: Final = {
     **{name: name for name in ("database_id", "hour", "region", "role", "sql")},

@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.policies import limits
-from raylite.policies.errors import ConstraintError
-from raylite.policies.features.usage import (
+from raylite.protocol import limits
+from raylite.protocol.errors import ConstraintError
+from raylite.protocol.features.usage import (
     DAY_SECONDS,
     UsageReport,
     UsageRows,
@@ -19,7 +19,7 @@ from raylite.policies.features.usage import (
     is_statement_label,
     statement_label,
 )
-from raylite.policies.query import Statement
+from raylite.protocol.query import Statement
 
 SUMMED_COLUMNS: Final = (
     "requests",

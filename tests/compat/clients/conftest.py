@@ -18,9 +18,9 @@ import pytest
 
 import raylite
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.policies.tokens import Scope
-from raylite.router.execution.background import background
-from raylite.router.gateway import gateway, tokens
+from raylite.gateway import gateway, tokens
+from raylite.protocol.tokens import Scope
+from raylite.router.background import background
 
 HERE = Path(__file__).parent
 MODULES = HERE / "node_modules"

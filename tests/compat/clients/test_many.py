@@ -16,7 +16,7 @@ import pytest
 from tests.cluster.writers import pid_of
 from tests.compat.clients.conftest import Gateways
 
-from raylite.router.execution.background import background
+from raylite.router.background import background
 
 CLIENTS = 200
 WRITERS = 20

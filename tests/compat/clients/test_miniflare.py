@@ -10,9 +10,9 @@ import pytest
 from tests.compat.clients.conftest import HERE, Gateways, free_port, node
 
 from raylite.actors.cluster.gateways import GatewayOptions
-from raylite.policies.bookmark import Bookmark
-from raylite.router.execution.background import background
-from raylite.router.gateway import gateway
+from raylite.gateway import gateway
+from raylite.protocol.bookmark import Bookmark
+from raylite.router.background import background
 
 
 @pytest.fixture

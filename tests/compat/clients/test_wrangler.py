@@ -14,7 +14,7 @@ import pytest
 from tests.compat.clients.conftest import MODULES, NODE, Gateways
 
 import raylite
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
 
 ACCOUNT = "0" * 32
 T = TypeVar("T")

@@ -1,7 +1,7 @@
 """All requests, in groups: each group runs in order on a database of its own.
 
 `record.py` asks the D1 service inside workerd, and keeps its answers.
-tests/services/http/test_d1_corpus.py asks raylite.
+tests/services/gateway/http/test_d1_corpus.py asks raylite.
 OR ROLLBACK is missing: it ends that service.
 """
 

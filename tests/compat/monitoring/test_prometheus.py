@@ -21,8 +21,8 @@ from tests.cluster.writers import send
 from tests.small_mount import SmallMount, small_mount
 
 import raylite
-from raylite.router.cli.lifecycle.cluster import find_free_ports
-from raylite.router.execution.background import background
+from raylite.cli.lifecycle.cluster import find_free_ports
+from raylite.router.background import background
 
 MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"
 DAILY = "cold_verified_age"
@@ -66,9 +66,7 @@ class Prometheus:
 
 def command(name: str, data: Path) -> None:
     """Runs `raylite NAME` for this directory."""
-    subprocess.run(
-        [sys.executable, "-m", "raylite.router.cli.main", name, "--data", data], check=True, timeout=120
-    )
+    subprocess.run([sys.executable, "-m", "raylite.cli.main", name, "--data", data], check=True, timeout=120)
 
 
 @pytest.fixture

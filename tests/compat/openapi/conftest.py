@@ -14,7 +14,7 @@ import uvicorn
 from tests.services.d1_client import Client
 from tests.services.local_system import LocalSystem
 
-from raylite.router.http.ports import AllowAllAuthorizer
+from raylite.gateway.http.ports import AllowAllAuthorizer
 
 START_SECONDS = 60.0
 

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raylite.router.http.application import application
-from raylite.router.http.ports import AllowAllAuthorizer
+from raylite.gateway.http.application import application
+from raylite.gateway.http.ports import AllowAllAuthorizer
 
 EXAMPLES = int(os.environ.get("RAYLITE_OPENAPI", "50"))
 NEVER = {424, *range(500, 600)}

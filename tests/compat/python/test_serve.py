@@ -20,9 +20,9 @@ import pytest
 import raylite
 from raylite import http
 from raylite.actors.cluster import nodes
-from raylite.policies.tokens import Scope
-from raylite.router.execution.background import background
-from raylite.router.gateway import tokens
+from raylite.gateway import tokens
+from raylite.protocol.tokens import Scope
+from raylite.router.background import background
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 pytestmark = pytest.mark.filterwarnings("ignore")  # Serve's

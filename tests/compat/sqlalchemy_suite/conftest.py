@@ -11,13 +11,13 @@ from sqlalchemy import Engine, event
 from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.sqlite import insert
 
-registry.register("raylite", "raylite.router.dbapi.sqlalchemy_dialect", "RayliteDialect")
+registry.register("raylite", "raylite.integrations.dbapi.sqlalchemy_dialect", "RayliteDialect")
 pytest.register_assert_rewrite("sqlalchemy.testing.assertions")
 
 from sqlalchemy.testing import config, provision  # noqa: E402 - the dialect is registered first, as SQLAlchemy says
 from sqlalchemy.testing.plugin import pytestplugin  # noqa: E402 - likewise
 from sqlalchemy.testing.plugin.pytestplugin import *  # noqa: E402, F403 - it is the plugin's hooks, as SQLAlchemy says
-from tests.services.gateway import local_gateway  # noqa: E402 - behind those
+from tests.services.http_server import local_gateway  # noqa: E402 - behind those
 from tests.services.python_system import python_system  # noqa: E402 - behind those
 
 _running = ExitStack()

@@ -19,12 +19,12 @@ from rich.filesize import decimal
 from tests.compat.ui.contrast import faint_texts
 
 import raylite
-from raylite.actors.ports.listing import fetch_database_page
-from raylite.router.cli.status.system import SystemStatus
-from raylite.router.cli.ui.monitor import SystemMonitor
-from raylite.router.cli.ui.serving import build_asgi_app
-from raylite.router.client.process import process
-from raylite.router.execution.background import background
+from raylite.client.monitoring.system import SystemStatus
+from raylite.client.process import process
+from raylite.router.background import background
+from raylite.runtime.ports.listing import fetch_database_page
+from raylite.ui.monitor import SystemMonitor
+from raylite.ui.serving import build_asgi_app
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -419,13 +419,13 @@ def test_loading_differs_from_no_data(page, shop, screenshot):
         "Schema": "schema_tab.read_table_schema",
         "Queries": "queries_tab.fetch_query_insights",
     }.items():
-        with held(f"raylite.router.cli.ui.{function}"):
+        with held(f"raylite.ui.{function}"):
             open_tab(page, tab)
             expect(grid).to_have_text("Loading…")
         expect(grid.get_by_text("Loading…")).to_be_hidden()
     open_tab(page, "Time travel")
     expect(page.get_by_label("Time (UTC) or bookmark")).not_to_be_empty()
-    with held("raylite.router.cli.ui.time_travel_tab.diff_table_versions"):
+    with held("raylite.ui.time_travel_tab.diff_table_versions"):
         click(page, "Compare with now")
         expect(grid).to_have_text("Comparing…")
     expect(grid).to_have_text("No differences")

@@ -24,7 +24,7 @@ from tests.compat.ui.browser import launched
 from tests.compat.ui.contrast import faint_texts
 
 import raylite
-from raylite.router.cli.dataset import DEMO_SCHEMA_SQL, INSERT_CITY_SQL, INSERT_COUNTRY_SQL, cities, countries
+from raylite.files.dataset import DEMO_SCHEMA_SQL, INSERT_CITY_SQL, INSERT_COUNTRY_SQL, cities, countries
 
 PICTURES = Path(__file__).parents[3] / "docs" / "pictures"
 SHANGHAI = 1796236
@@ -60,7 +60,7 @@ def busy_system(folder: Path) -> Iterator[None]:
 @pytest.fixture(scope="module")
 def address(busy_system: None, folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Run `raylite ui`, and return the URL that it prints."""
-    command = [sys.executable, "-m", "raylite.router.cli.main", "ui", "--port", "0", "--data", str(folder)]
+    command = [sys.executable, "-m", "raylite.cli.main", "ui", "--port", "0", "--data", str(folder)]
     log, until = tmp_path_factory.mktemp("ui") / "stderr", time.monotonic() + 120
     with log.open("w") as stderr, subprocess.Popen(command, stderr=stderr) as server:
         try:
@@ -161,7 +161,7 @@ def last_frame(folder: Path, width: int, height: int) -> list[str]:
     """A frame of `raylite top` that shows queries, in a terminal of this size."""
     ours, theirs = pty.openpty()
     termios.tcsetwinsize(theirs, (height, width))
-    command = [sys.executable, "-m", "raylite.router.cli.main", "top", "--every", "1", "--data", str(folder)]
+    command = [sys.executable, "-m", "raylite.cli.main", "top", "--every", "1", "--data", str(folder)]
     environment = {**os.environ, "TERM": "xterm-256color", "COLUMNS": "", "LINES": ""}
     process = subprocess.Popen(
         command, stdin=theirs, stdout=theirs, stderr=subprocess.DEVNULL, env=environment

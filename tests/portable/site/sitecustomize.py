@@ -1,4 +1,4 @@
-"""Makes Python on Linux look like Python on macOS, so that raylite runs `actors/platform/kernel/macos.py`.
+"""Makes Python on Linux look like Python on macOS, so that raylite runs `runtime/platform/kernel/macos.py`.
 
 With this folder on PYTHONPATH, every Python process loads this file first, including Ray's workers. It removes the
 names that macOS lacks, rejects the files and sockets that macOS lacks, and emulates the macOS calls that raylite uses.

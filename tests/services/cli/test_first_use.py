@@ -11,9 +11,9 @@ import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.router.cli.lifecycle import cluster
-from raylite.router.cli.printing import output
-from raylite.router.cli.shell.script import is_input_ready_to_run
+from raylite.cli.lifecycle import cluster
+from raylite.cli.printing import output
+from raylite.cli.shell.script import is_input_ready_to_run
 
 
 @pytest.fixture

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 from tests.services.local_cli import cli, refusal
 
-from raylite.router.cli import logs
+from raylite.cli import logs
 
 WRITE_EVENTS = r"""
 import pathlib, sys
-from raylite.actors.platform import log
+from raylite.runtime.platform import log
 
 log.start_logging(pathlib.Path(sys.argv[1], "logs"), "host:enam:0")
 log.write_log_event(log.LogEvent("state", "serving", "primary", "enam", "shop", 2))
@@ -74,5 +74,5 @@ def test_json_is_valid_if_the_locale_lacks_a_character(tmp_path, monkeypatch):
     (tmp_path / "logs").mkdir()
     (tmp_path / "logs/raylite.jsonl").write_text(json.dumps(event) + "\n")
     monkeypatch.setenv("PYTHONIOENCODING", "ascii")
-    command = [sys.executable, "-m", "raylite.router.cli.main", "logs", "--data", tmp_path, "--json"]
+    command = [sys.executable, "-m", "raylite.cli.main", "logs", "--data", tmp_path, "--json"]
     assert json.loads(subprocess.check_output(command, timeout=90)) == event

@@ -8,15 +8,15 @@ import click
 import pytest
 from fastapi import FastAPI
 from starlette.responses import JSONResponse
-from tests.services.gateway import local_gateway, new_token, serving
+from tests.services.http_server import local_gateway, new_token, serving
 from tests.services.local_cli import cli, refusal
-from tests.unit.router.cli.commands.test_help import COMMANDS, GROUPS
+from tests.unit.cli.commands.test_help import COMMANDS, GROUPS
 
 import raylite
 from raylite import http
-from raylite.router.cli.commands import effects
-from raylite.router.cli.commands.help import Command
-from raylite.router.cli.main import main
+from raylite.cli.commands import effects
+from raylite.cli.commands.help import Command
+from raylite.cli.main import main
 
 pytestmark = pytest.mark.xdist_group("another system")
 
@@ -47,7 +47,7 @@ def own_url():
 def other_url(tmp_path_factory):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    command = [sys.executable, "-m", "raylite.router.cli.main", "serve", "--local", "--insecure", "--json"]
+    command = [sys.executable, "-m", "raylite.cli.main", "serve", "--local", "--insecure", "--json"]
     command += ["--port", str(port), "--database", "tenant", "--data", tmp_path_factory.mktemp("other")]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         try:

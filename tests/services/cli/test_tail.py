@@ -10,8 +10,8 @@ import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.router.cli.printing.progress import console
-from raylite.router.cli.tail import print_change_feed
+from raylite.cli.printing.progress import console
+from raylite.cli.tail import print_change_feed
 
 
 @pytest.fixture(scope="module")

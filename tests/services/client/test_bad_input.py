@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from tests.services.actors.primary.test_system import PRIMARY, run
 from tests.services.local_system import LocalSystem
-from tests.services.primary.test_system import PRIMARY, run
 
-from raylite.policies.errors import (
+from raylite.protocol.errors import (
     BookmarkError,
     Error,
     LimitExceeded,
@@ -17,7 +17,7 @@ from raylite.policies.errors import (
     StatementError,
     Unavailable,
 )
-from raylite.policies.query import Mode, Value
+from raylite.protocol.query import Mode, Value
 
 REPLICA = "replica:shop:weur"
 

@@ -23,12 +23,12 @@ from raylite import dbapi
 from raylite.actors.primary.primary import Primary
 from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.sqlite.result_limits import ResultSizeLimiter
-from raylite.actors.stream.codec import WireMessage
-from raylite.policies import limits
-from raylite.policies.cursor import CursorKeepaliveRequest, FetchCursorBatchRequest
-from raylite.policies.errors import CursorLost, LimitExceeded, ParameterError, StatementError, StorageFull
-from raylite.policies.features.usage import ReportId
-from raylite.router.client.sync import Database
+from raylite.client.sync import Database
+from raylite.protocol import limits
+from raylite.protocol.cursor import CursorKeepaliveRequest, FetchCursorBatchRequest
+from raylite.protocol.errors import CursorLost, LimitExceeded, ParameterError, StatementError, StorageFull
+from raylite.protocol.features.usage import ReportId
+from raylite.runtime.stream.codec import WireMessage
 
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 BATCH_ROWS, ROWS = 10, 95
@@ -351,7 +351,7 @@ def test_pandas_and_sqlalchemy_fetch_only_what_they_need(served: PythonSystem, e
 
 
 def test_async_sqlalchemy_never_waits_on_its_loop(database: Database) -> None:
-    registry.register("raylite.aio", "raylite.router.dbapi.sqlalchemy_dialect", "AsyncRayliteDialect")
+    registry.register("raylite.aio", "raylite.integrations.dbapi.sqlalchemy_dialect", "AsyncRayliteDialect")
 
     async def read() -> None:
         engine = create_async_engine("raylite+aio:///shop", connect_args={"name": database})

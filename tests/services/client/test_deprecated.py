@@ -6,11 +6,11 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from raylite.policies.errors import BookmarkError, ConstraintError
-from raylite.policies.query import Mode, Statement
-from raylite.router.cli.commands import simulate
-from raylite.router.cli.main import main
-from raylite.router.execution.background import background
+from raylite.cli.commands import simulate
+from raylite.cli.main import main
+from raylite.protocol.errors import BookmarkError, ConstraintError
+from raylite.protocol.query import Mode, Statement
+from raylite.router.background import background
 
 
 @pytest.fixture(params=["blocking", "async"])

@@ -6,10 +6,10 @@ import apsw
 import pytest
 
 from raylite import dbapi
-from raylite.policies.errors import ConstraintError, NotAllowed, StatementError
-from raylite.policies.sql.splitting import split_sql_statements
-from raylite.router.execution.background import background
-from raylite.router.migrations import migrations
+from raylite.integrations.migrations import migrations
+from raylite.protocol.errors import ConstraintError, NotAllowed, StatementError
+from raylite.protocol.sql.splitting import split_sql_statements
+from raylite.router.background import background
 
 SHOP = """CREATE TABLE users (id INTEGER PRIMARY KEY);
 CREATE TABLE orders (user REFERENCES users (id) ON DELETE CASCADE);

@@ -12,7 +12,7 @@ from fastapi.encoders import jsonable_encoder
 
 import raylite
 from raylite import dbapi
-from raylite.router.execution.background import background
+from raylite.router.background import background
 
 PAIRS = "SELECT id, name FROM users ORDER BY id"
 ROWS = [{"id": 1, "name": "ada"}, {"id": 2, "name": "bob"}]

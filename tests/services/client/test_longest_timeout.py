@@ -6,8 +6,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 import raylite
-from raylite.actors.platform.stop import CancellationToken
-from raylite.policies.query import Mode, Statement
+from raylite.protocol.query import Mode, Statement
+from raylite.runtime.platform.stop import CancellationToken
 
 NOW = 496.1
 LONGEST = 3600.0
@@ -26,11 +26,11 @@ def database():
 
 
 def test_statement_accepts_the_longest_timeout(database):
-    with patch("raylite.router.client.sync.statement.boottime", lambda: NOW):
+    with patch("raylite.client.sync.statement.boottime", lambda: NOW):
         assert database.prepare("CREATE TABLE a (n)").run(timeout=LONGEST).meta.changed_db
 
 
 def test_session_accepts_the_longest_timeout(database):
-    with patch("raylite.router.client.sync.session.boottime", lambda: NOW):
+    with patch("raylite.client.sync.session.boottime", lambda: NOW):
         database.with_session().answer([Statement("CREATE TABLE b (n)")], mode=Mode.RUN, timeout=LONGEST)
     assert database.execute("SELECT count(*) FROM b").rows == [(0,)]

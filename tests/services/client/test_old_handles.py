@@ -5,9 +5,9 @@ from datetime import UTC, datetime
 import pytest
 
 import raylite
-from raylite.router.client.database import AdminOperations
-from raylite.router.client.process import process
-from raylite.router.execution.background import background
+from raylite.client.database import AdminOperations
+from raylite.client.process import process
+from raylite.router.background import background
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 
 from raylite import dbapi
-from raylite.router.client.sync import Database
+from raylite.client.sync import Database
 
 
 def frame(count: int) -> pd.DataFrame:

@@ -9,12 +9,12 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import nodes
-from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.system import Settings
-from raylite.router.client import api, handle_router
-from raylite.router.client.handle_router import HandleRouter
-from raylite.router.client.process import process
-from raylite.router.execution.background import background
+from raylite.client import api, handle_router
+from raylite.client.handle_router import HandleRouter
+from raylite.client.process import process
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.protocol.system import Settings
+from raylite.router.background import background
 
 pytestmark = pytest.mark.xdist_group("pickling")
 

@@ -9,7 +9,7 @@ import pytest
 
 import raylite
 from raylite import dbapi
-from raylite.router.client import catalogue
+from raylite.client import catalogue
 
 pytestmark = pytest.mark.xdist_group("python habits")
 

@@ -14,11 +14,11 @@ from tests.vector_data import vectors
 
 import raylite
 from raylite.actors.scheduler.memory import SharedMemoryBudget
-from raylite.policies import limits
-from raylite.policies.config import RANGES_BY_SETTING
-from raylite.router.cli.shell.completion import ShellCompleter
-from raylite.router.cli.ui import table_sql
-from raylite.router.ray_data.staging import StagingTable
+from raylite.cli.shell.completion import ShellCompleter
+from raylite.integrations.ray_data.staging import StagingTable
+from raylite.protocol import limits
+from raylite.protocol.config import RANGES_BY_SETTING
+from raylite.ui import table_sql
 
 LOWEST = {name: RANGES_BY_SETTING[name].minimum for name in ("result_rows", "result_bytes")}
 LONG = "x" * 5000

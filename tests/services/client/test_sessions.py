@@ -8,8 +8,10 @@ from collections.abc import Iterator
 import pytest
 from tests.services.python_system import PythonSystem
 
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import (
+from raylite.client.execution.conversion import Bindable
+from raylite.client.sync import Database
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import (
     BookmarkError,
     ConstraintError,
     Error,
@@ -19,8 +21,6 @@ from raylite.policies.errors import (
     PartlyApplied,
     StatementError,
 )
-from raylite.router.client.sync import Database
-from raylite.router.execution.conversion import Bindable
 
 
 @pytest.fixture

@@ -16,8 +16,9 @@ import pytest
 from tests.services.driver import Driver
 from tests.services.python_system import PythonSystem
 
-from raylite.policies import limits
-from raylite.policies.errors import (
+from raylite.client.sync import Database, Transaction
+from raylite.protocol import limits
+from raylite.protocol.errors import (
     ConstraintError,
     Error,
     LimitExceeded,
@@ -27,8 +28,7 @@ from raylite.policies.errors import (
     StatementError,
     TransactionLost,
 )
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Answer, Mode, Query, Statement
-from raylite.router.client.sync import Database, Transaction
+from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES, Answer, Mode, Query, Statement
 from raylite.router.query.router import Router
 
 

@@ -14,11 +14,11 @@ from tests.services.local_cli import cli, refusal
 import raylite
 from raylite import http
 from raylite.actors.cluster.backend import RayConnection
-from raylite.policies.errors import DatabaseNotFound, InvalidName, ParameterError
-from raylite.router.client import api, regions
-from raylite.router.client.process import process
-from raylite.router.execution.background import background
-from raylite.router.gateway import gateway
+from raylite.client import api, regions
+from raylite.client.process import process
+from raylite.gateway import gateway
+from raylite.protocol.errors import DatabaseNotFound, InvalidName, ParameterError
+from raylite.router.background import background
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +97,7 @@ def test_database_stored_with_a_mistyped_region_still_works(shop):
 
 def test_http_servers_refuse_a_mistyped_region(shop, monkeypatch):
     monkeypatch.setattr(gateway, "_own_node_or_all_live_nodes", None)  # A regression must not start Ray.
-    monkeypatch.setattr("raylite.router.gateway.hosted.hosted", None)
+    monkeypatch.setattr("raylite.gateway.hosted.hosted", None)
     assert "'wuer'" in refusal("serve", "--region", "wuer")
     with pytest.raises(InvalidName, match="wuer"), TestClient(http.application(region="wuer")):
         pass

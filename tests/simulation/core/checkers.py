@@ -15,8 +15,8 @@ from tests.simulation.core.history import Kind, Operation
 from tests.simulation.core.requests import Answer
 
 from raylite.actors.core.log_effects import StoreChunk
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.quorum import Members, majority
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.quorum import Members, majority
 
 MOST_VIOLATIONS = 20
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.core.copies import DatabaseFile
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, decode_header, encoded_idempotency_records
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import Chunk, decode_header, encoded_idempotency_records
 
 if TYPE_CHECKING:
     from tests.simulation.core.primaries import Primary

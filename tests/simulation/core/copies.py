@@ -9,9 +9,9 @@ from __future__ import annotations
 import msgspec
 from tests.simulation.core.entries import State, changes
 
-from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.replication.chunk import Chunk
 
 
 class DatabaseFile:

@@ -12,13 +12,13 @@ from tests.simulation.core.followers import FollowerProcess
 from tests.simulation.core.primaries import Primary
 from tests.simulation.core.sessions import Session
 
-from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.chunk import parse_chunk_metadata as describe_one
 from raylite.actors.core.follower import FollowerLog
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.replica import ReplicaLog
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.replication.chunk import Chunk
+from raylite.protocol.replication.chunk import parse_chunk_metadata as describe_one
 
 
 def describe(previous: Bookmark, encoded: Sequence[bytes]) -> list[Chunk]:

@@ -8,9 +8,6 @@ from random import Random
 
 import msgspec
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     JournalWriteEffect,
     StoreChunk,
@@ -23,8 +20,11 @@ from raylite.actors.core.log_effects import (
     StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.quorum import Members
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import Chunk
+from raylite.protocol.replication.log_base import LogBase
 
 
 class StoreFollowerJoined(msgspec.Struct, frozen=True):

@@ -9,7 +9,12 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from raylite.actors.core.chunk import (
+from raylite.actors.core.idempotency import encode_idempotency_records
+from raylite.actors.core.takeover import LogChosenAtTakeover
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.chunk import (
     Chunk,
     ChunkHeader,
     ChunkPages,
@@ -18,11 +23,6 @@ from raylite.actors.core.chunk import (
     encode,
     encode_members,
 )
-from raylite.actors.core.idempotency import encode_idempotency_records
-from raylite.actors.core.takeover import LogChosenAtTakeover
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
-from raylite.policies.quorum import Members
 
 PAGE_BYTES = 64
 FIRST_PAGE = 1

@@ -12,12 +12,12 @@ from tests.simulation.core.disk import Disk, Full, StoreFollowerJoined
 from tests.simulation.core.world import Action, Process, World
 
 from raylite.actors.core import follower as core
-from raylite.actors.core import messages as m
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreCommitPosition, StoreLogBase, StoreLogDiscarded
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.config import DEFAULT_CONFIG
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.replication import messages as m
 
 Answer = Callable[[m.FollowerReply], None]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
 
 
 class Kind(enum.Enum):

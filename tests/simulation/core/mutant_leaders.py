@@ -8,7 +8,7 @@ import msgspec
 from tests.simulation.core import primaries, sessions
 from tests.simulation.core.history import Kind, Operation
 
-from raylite.actors.core import leader, messages, primary, progress, takeover
+from raylite.actors.core import leader, primary, progress, takeover
 from raylite.actors.core.catch_up import PeerCatchUp
 from raylite.actors.core.gate import QueryGate, ResponseAwaitingCommit, SendQueryResponse
 from raylite.actors.core.history import LogHistory
@@ -16,8 +16,9 @@ from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.progress import PeerProgress
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import AppendSender, SendAppend
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.quorum import Member, Members, highest_value_reached_by_quorum
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.quorum import Member, Members, highest_value_reached_by_quorum
+from raylite.protocol.replication import messages
 
 
 def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryStateMachine]:

@@ -9,14 +9,15 @@ import msgspec
 from tests.simulation.core import copies, followers
 from tests.simulation.core.cores import describe
 
-from raylite.actors.core import follower, messages, replica
+from raylite.actors.core import follower, replica
 from raylite.actors.core import log as store
-from raylite.actors.core.chunk import Chunk, decode_header
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import JournalWriteEffect, StoreLogBase
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import Bookmark, extend_log_digest
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import Bookmark, extend_log_digest
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages
+from raylite.protocol.replication.chunk import Chunk, decode_header
+from raylite.protocol.replication.log_base import LogBase
 
 
 def holding(kind: type[store.StoredLog]) -> type[follower.FollowerLog]:

@@ -12,15 +12,15 @@ from tests.simulation.core.entries import NewChunk
 from tests.simulation.core.network import Connection, Link
 from tests.simulation.core.world import Process, World
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import FetchChunksFromFollower, ForwardChunksToLaggingPeer, SendResetLogBase
 from raylite.actors.core.leader import NotifyReplicaOfDivergence
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import SendPromiseRequest
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import NotPrimary
-from raylite.policies.quorum import Member
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import NotPrimary
+from raylite.protocol.quorum import Member
+from raylite.protocol.replication import messages as m
 
 if TYPE_CHECKING:
     from tests.simulation.core.followers import Answer

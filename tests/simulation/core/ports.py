@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.actors.core.takeover import LogChosenAtTakeover
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
 
 if TYPE_CHECKING:
     from tests.simulation.core.checkers import Checkers

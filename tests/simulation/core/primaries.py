@@ -27,11 +27,11 @@ from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import SendPromiseRequest
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import Error
-from raylite.policies.quorum import Members
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import Error
+from raylite.protocol.quorum import Members
 
 LATE_SECONDS = 0.5
 CHECK_SECONDS = 3.0

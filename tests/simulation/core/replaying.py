@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import decode_header, encoded_idempotency_records
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.limits import RETRY_DELAY_SECONDS
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.limits import RETRY_DELAY_SECONDS
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import decode_header, encoded_idempotency_records
 
 if TYPE_CHECKING:
     from tests.simulation.core.primaries import Primary

@@ -16,12 +16,12 @@ from tests.simulation.core.primaries import Primary
 from tests.simulation.core.requests import Answer, Request
 from tests.simulation.core.world import Action, Process
 
-from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import Error, NoReply, Unreachable
-from raylite.policies.limits import BOOKMARK_WAIT_SECONDS
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import Error, NoReply, Unreachable
+from raylite.protocol.limits import BOOKMARK_WAIT_SECONDS
+from raylite.protocol.replication import messages as m
 
 CHECKPOINTS = 0.03
 """Share of publications after which the WAL is checkpointed."""

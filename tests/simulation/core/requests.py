@@ -7,8 +7,8 @@ from collections.abc import Callable
 import msgspec
 from tests.simulation.core.history import Operation
 
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error
 
 
 class Answer(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from tests.simulation.core.history import Kind, Outcome
 from tests.simulation.core.scan import Scan
 from tests.simulation.core.system import System
 
-from raylite.policies.errors import Error
+from raylite.protocol.errors import Error
 
 FEWEST_WRITES = 200
 LOOK_SECONDS = 0.25

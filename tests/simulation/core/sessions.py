@@ -14,8 +14,6 @@ from tests.simulation.core.replicas import Replica
 from tests.simulation.core.requests import Answer, Request
 from tests.simulation.core.world import Process, World
 
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, OutcomeUnknown, Unavailable
 from raylite.policies.session import (
     ALWAYS_PRIMARY_SESSION_STATE,
     FIRST_PRIMARY,
@@ -23,6 +21,8 @@ from raylite.policies.session import (
     SessionState,
     initial_session_state,
 )
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error, OutcomeUnknown, Unavailable
 
 RETRY_SECONDS = (0.02, 0.3)
 GRACE_SECONDS = 0.5

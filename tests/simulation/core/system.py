@@ -17,13 +17,13 @@ from tests.simulation.core.replicas import Replica, ReplicaDirectory
 from tests.simulation.core.sessions import Session
 from tests.simulation.core.world import Process, World
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.sending import ReplicationFlowLimits
 from raylite.actors.core.takeover import LogChosenAtTakeover
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.limits import FOLLOWERS, MIN_LEADER_LEASE_SECONDS
-from raylite.policies.quorum import Member, Members, is_quorum
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.limits import FOLLOWERS, MIN_LEADER_LEASE_SECONDS
+from raylite.protocol.quorum import Member, Members, is_quorum
+from raylite.protocol.replication import messages as m
 
 DATABASE = "simulated"
 SPARE_FOLLOWERS = 2

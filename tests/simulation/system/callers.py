@@ -10,9 +10,9 @@ from tests.simulation.system import function_processes
 from tests.simulation.system.system import REGIONS, System
 from tests.simulation.system.workload import Violation, prepared
 
-from raylite.actors.platform import machine
-from raylite.policies import limits
-from raylite.policies.errors import ConstraintError, Error
+from raylite.protocol import limits
+from raylite.protocol.errors import ConstraintError, Error
+from raylite.runtime.platform import machine
 
 SHARE = 0.5
 """The share of runs that have callers."""

@@ -11,9 +11,9 @@ from tests.simulation.system import callers
 from tests.simulation.system.system import REGIONS, Driver, System
 from tests.simulation.system.workload import SECOND, Ledger, Violation, prepared
 
-from raylite.policies import limits
-from raylite.policies.errors import ChangeCursorError, Error, Unavailable
-from raylite.router.client.database import AsyncDatabase
+from raylite.client.database import AsyncDatabase
+from raylite.protocol import limits
+from raylite.protocol.errors import ChangeCursorError, Error, Unavailable
 
 WRITES = 12
 FINAL_SECONDS = 90.0

@@ -11,9 +11,9 @@ from random import Random
 
 from tests.simulation.system.system import System
 
-from raylite.policies.errors import NotAllowed, Unreachable
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
-from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, follower_actor_name
+from raylite.protocol.errors import NotAllowed, Unreachable
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, follower_actor_name
 
 HARMLESS = (
     "follower killed", "follower stopped", "replica killed", "registry killed", "routing killed", "bucket away",

@@ -7,9 +7,9 @@ import signal
 from collections import Counter
 
 from raylite.actors.features.calls.protocol import TO_PROCESS_CODEC, ProcessReadyMessage
-from raylite.actors.platform import machine
-from raylite.actors.platform.child import PIPE_POLL_SECONDS, MessageChannel
-from raylite.router.function_process.runner import FunctionRunner
+from raylite.client.function_process.runner import FunctionRunner
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.child import PIPE_POLL_SECONDS, MessageChannel
 
 START_SECONDS = 0.3
 started: list[SimulatedChild] = []

@@ -11,10 +11,10 @@ from tests.simulation.system.room import Scenario, play
 from tests.simulation.system.system import Driver, System
 
 from raylite.actors.follower.follower import Follower
-from raylite.policies.quorum import Member, Members
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
-from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.statements import AsyncPast
+from raylite.client.database import AsyncDatabase
+from raylite.client.statements import AsyncPast
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 
 def played(scenario: Scenario, **options: Any) -> None:

@@ -1,4 +1,4 @@
-"""What simulated processes take from their machines: see `raylite.actors.platform.machine`."""
+"""What simulated processes take from their machines: see `raylite.runtime.platform.machine`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 import apsw
 from tests.simulation.system.loop import Condition, Event, Loop, Queue, Signal, Thread, running
 
-from raylite.actors.platform.machine import Machine
+from raylite.runtime.platform.machine import Machine
 
 EPOCH_US = 1_700_000_000_000_000
 """The wall clock when the simulation begins, in 2023: files of it are not older than those that the test makes."""

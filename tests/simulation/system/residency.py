@@ -7,10 +7,10 @@ from random import Random
 from tests.simulation.system.system import REGIONS
 from tests.simulation.system.workload import Ledger, Violation
 
-from raylite.policies.errors import Error, OutcomeUnknown
-from raylite.policies.jurisdictions import find_jurisdiction, id_suffix_of
+from raylite.client.admin import open_database_handle
 from raylite.policies.placement.location import LocationRequest
-from raylite.router.client.admin import open_database_handle
+from raylite.protocol.errors import Error, OutcomeUnknown
+from raylite.protocol.jurisdictions import find_jurisdiction, id_suffix_of
 
 MARKER = "kept-within-its-regions"
 DURABILITIES = ("region", "multi-region")

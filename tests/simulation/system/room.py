@@ -28,16 +28,16 @@ from tests.simulation.system.system import System
 
 from raylite.actors.cold.object_store import STORE_OPENERS_BY_SCHEME
 from raylite.actors.features.calls import process as function_process
-from raylite.actors.platform import log as event_log
-from raylite.actors.platform import machine
 from raylite.actors.replica import in_process
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.trace import QueryTracer
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import Config
-from raylite.policies.query import Query
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import Config
+from raylite.protocol.query import Query
+from raylite.runtime.platform import log as event_log
+from raylite.runtime.platform import machine
 
 Scenario = Callable[[System], Awaitable[Any]]
 

@@ -29,11 +29,11 @@ from tests.simulation.system.workload import (
     visit_tenants,
 )
 
-from raylite.actors.core import messages as m
 from raylite.actors.primary import startup
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.system import primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import primary_actor_name
 
 WRITES = 75
 """Or reads instead, now and then; a batch has two."""

@@ -8,7 +8,7 @@ from greenlet import getcurrent
 from tests.simulation.system.loop import Loop
 
 from raylite.actors.cold.store import ObjectInfo
-from raylite.policies.errors import Error
+from raylite.protocol.errors import Error
 
 ADDRESS = "simulated://bucket"
 

@@ -22,14 +22,9 @@ from tests.simulation.system.store import ADDRESS, Bucket
 from tests.unit.log_disk import Disk
 
 from raylite.actors.cold import keys, marker
-from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.ownership import SEGMENT_FILE_SUFFIX
 from raylite.actors.host.host import Host
-from raylite.actors.platform import machine
-from raylite.actors.ports.cluster import ActorProcessState, DiskScanResult
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.ports.rpc import ACTOR_NOT_RUNNING_REASON, make_actor_proxy, route_calls_through_host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
@@ -39,17 +34,20 @@ from raylite.actors.startup.configs import (
     relative_follower_directory,
     replica_config,
 )
-from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import DatabaseExists, Error, Unreachable
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
-from raylite.policies.jurisdictions import parse_jurisdictions
+from raylite.client.admin import open_database_handle
+from raylite.client.database import AsyncDatabase
+from raylite.client.runtime import Runtime
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
-from raylite.policies.quorum import Member, Members
-from raylite.policies.regions import Regions
-from raylite.policies.system import (
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import DatabaseExists, Error, Unreachable
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
+from raylite.protocol.jurisdictions import parse_jurisdictions
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
     FollowerLocation,
@@ -59,10 +57,12 @@ from raylite.policies.system import (
     primary_actor_name,
     replica_actor_name,
 )
-from raylite.policies.system import Node as Named
-from raylite.router.client.admin import open_database_handle
-from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.runtime import Runtime
+from raylite.protocol.system import Node as Named
+from raylite.runtime.platform import machine
+from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
+from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, make_actor_proxy, route_calls_through_host
+from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 
 T = TypeVar("T")
 

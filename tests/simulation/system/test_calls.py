@@ -16,10 +16,10 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.features.calls import process
 from raylite.actors.features.calls.group import FunctionCallGroup
-from raylite.actors.platform import machine
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import (
+from raylite.client.features.calls.pickling import pickle_function_or_arguments
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import (
     Cancelled,
     ConstraintError,
     FunctionError,
@@ -31,10 +31,10 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
-from raylite.policies.features.calls import PYTHON_VERSION, Call, placeholder_sql_for_function_call
-from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement, error_from_failure
-from raylite.policies.system import primary_actor_name
-from raylite.router.features.calls.pickling import pickle_function_or_arguments
+from raylite.protocol.features.calls import PYTHON_VERSION, Call, placeholder_sql_for_function_call
+from raylite.protocol.query import Answer, Dialect, Failure, Mode, Statement, error_from_failure
+from raylite.protocol.system import primary_actor_name
+from raylite.runtime.platform import machine
 
 SHARED = Config(placement="shared", hosts_per_node=1)
 

@@ -16,11 +16,11 @@ from tests.simulation.system.helpers import (
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.policies import limits
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.errors import (
     NotAllowed,
 )
-from raylite.policies.system import primary_actor_name
+from raylite.protocol.system import primary_actor_name
 
 
 def test_queries_continue_during_verification() -> None:

@@ -9,10 +9,10 @@ from tests.simulation.system.helpers import core_of, insert, until, used
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.policies import limits
-from raylite.policies.errors import CursorLost
-from raylite.policies.system import primary_actor_name
-from raylite.router.client.database import AsyncDatabase
+from raylite.client.database import AsyncDatabase
+from raylite.protocol import limits
+from raylite.protocol.errors import CursorLost
+from raylite.protocol.system import primary_actor_name
 
 ALL = "SELECT n FROM t ORDER BY n"
 EXPECTED = [(one,) for one in range(11)]

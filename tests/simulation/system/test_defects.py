@@ -27,7 +27,6 @@ from tests.simulation.system import (
 from tests.unit.actors.writer import test_file as primary_file
 from tests.unit.actors.writer.test_file import Copy
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.leader import MembershipChange
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreInitialMembers
@@ -37,7 +36,6 @@ from raylite.actors.core.takeover import PrimaryTakeover
 from raylite.actors.features.calls.group import FunctionCallGroup
 from raylite.actors.features.calls.recording import QueryRecording
 from raylite.actors.features.feed.recorder import ChangeFeedRecorder
-from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.primary import Primary
@@ -51,11 +49,13 @@ from raylite.actors.writer.handoff import LogChunkHandoffQueue
 from raylite.actors.writer.jobs import WriteJob
 from raylite.actors.writer.transactions import TransactionManager
 from raylite.actors.writer.writer import Writer
-from raylite.policies import limits
-from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.query import Mode
-from raylite.policies.quorum import Members
-from raylite.policies.sql import hints
+from raylite.protocol import limits
+from raylite.protocol.errors import Overloaded, Unreachable
+from raylite.protocol.query import Mode
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.sql import hints
+from raylite.runtime.platform.machine import boottime, wall_us
 
 Patch = pytest.MonkeyPatch
 

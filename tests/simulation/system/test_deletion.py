@@ -4,7 +4,7 @@ import pytest
 from tests.simulation.system.helpers import rows, used
 from tests.simulation.system.workload import prepared
 
-from raylite.policies.system import REGISTRY_ACTOR_NAME
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 
 @pytest.mark.parametrize("cold", [True, False])

@@ -13,13 +13,13 @@ from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.cold import prefetch
-from raylite.actors.platform.machine import boottime
 from raylite.actors.registry.repair.audit import member_follower_names
-from raylite.policies import limits
-from raylite.policies.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
-from raylite.policies.status import PRIMARY_BLOCKED_STATE, DrainStatus
-from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
-from raylite.router.admin.draining import poll_drain_status
+from raylite.client.system.draining import poll_drain_status
+from raylite.protocol import limits
+from raylite.protocol.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
+from raylite.protocol.status import PRIMARY_BLOCKED_STATE, DrainStatus
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.runtime.platform.machine import boottime
 
 NODE, FOLLOWER = "node-0", "follower:0"
 

@@ -9,8 +9,8 @@ from tests.simulation.system.test_watch import PRIMARY, REPLICA, near_session
 from tests.simulation.system.workload import Ledger, prepared
 
 from raylite.actors.replica.subscription import LogSubscription
-from raylite.policies.errors import DatabaseNotFound
-from raylite.policies.system import REGISTRY_ACTOR_NAME
+from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 
 def test_consumer_rebuilds_the_tables_over_a_failover():

@@ -7,12 +7,12 @@ import pytest
 from tests.simulation.system.helpers import core_of, insert, insert_many, rows, used
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.primary import startup
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.regions import Regions
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import Settings
+from raylite.runtime.platform.machine import boottime
 
 placements = pytest.mark.parametrize("placement", ["dedicated", "shared"])
 

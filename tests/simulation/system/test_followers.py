@@ -23,14 +23,14 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.core.primary import PrimaryPhase
 from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.log_store import LogStore
-from raylite.actors.platform import machine
 from raylite.actors.registry.registry import Registry
-from raylite.policies import limits
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.errors import (
     Error,
     NotAllowed,
 )
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.runtime.platform import machine
 
 
 def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:

@@ -6,8 +6,8 @@ import pytest
 from tests.simulation.system.helpers import insert, rows, used
 from tests.simulation.system.workload import prepared
 
-from raylite.policies.config import Config
-from raylite.policies.errors import OutcomeUnknown, Unreachable
+from raylite.protocol.config import Config
+from raylite.protocol.errors import OutcomeUnknown, Unreachable
 
 SHARED = Config(placement="shared")
 

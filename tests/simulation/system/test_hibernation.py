@@ -16,8 +16,8 @@ from tests.simulation.system.helpers import (
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.policies import limits
-from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_actor_name
 
 
 def test_hibernating_database_survives_three_successive_disk_losses() -> None:

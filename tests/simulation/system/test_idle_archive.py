@@ -8,8 +8,8 @@ from tests.simulation.system.helpers import core_of, insert, rows, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold.retention import RetentionPass
-from raylite.policies import limits
-from raylite.policies.system import primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.system import primary_actor_name
 
 PRIMARY = primary_actor_name("shop")
 

@@ -12,26 +12,26 @@ import pytest
 from tests.simulation.system.helpers import played
 from tests.simulation.system.system import System
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.on_demand import IDLE_LEADER_CHUNK_CACHE_BYTES
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.host import followers
 from raylite.actors.host.host import Host
-from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.primary import primary as primary_module
 from raylite.actors.replica.replica import Replica
-from raylite.actors.stream.codec import decode_wire_message, encode_wire_message
-from raylite.policies import limits
-from raylite.policies.errors import Unreachable
-from raylite.policies.hosting import HostActorAssignments
-from raylite.policies.query import Answer, Failure, Mode, Query, Statement
-from raylite.policies.quorum import Member, Members
-from raylite.policies.system import (
+from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.hosting import HostActorAssignments
+from raylite.protocol.query import Answer, Failure, Mode, Query, Statement
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import (
     PrimaryConfig,
     ReplicaConfig,
     follower_actor_name,
     primary_or_replica_directory,
 )
+from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 
 HOST, OTHER = "unlisted:0", "unlisted:1"
 """The registry does not take these names for hosts, so it leaves their guests alone."""

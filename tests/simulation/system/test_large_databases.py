@@ -8,11 +8,11 @@ from tests.simulation.system.helpers import insert, replace_primary, rows, uploa
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold import catch_up, past, rewind
-from raylite.actors.platform.machine import wall_seconds
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import StorageFull
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import StorageFull
+from raylite.runtime.platform.machine import wall_seconds
 
 
 def test_a_past_read_a_past_fork_and_a_restore_download_no_whole_file():

@@ -10,15 +10,15 @@ from tests.simulation.system.helpers import core_of, insert, rows, until, used
 from tests.simulation.system.residency import check_stays_in, created, regions_with_marker, retried
 from tests.simulation.system.system import REGIONS
 
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import Error, InvalidName, NotAllowed, OutcomeUnknown
-from raylite.policies.features.usage import statement_label
 from raylite.policies.placement import location
 from raylite.policies.placement.location import LocationRequest
-from raylite.policies.query import Statement
-from raylite.policies.regions import Regions
-from raylite.policies.status import Survival
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Error, InvalidName, NotAllowed, OutcomeUnknown
+from raylite.protocol.features.usage import statement_label
+from raylite.protocol.query import Statement
+from raylite.protocol.regions import Regions
+from raylite.protocol.status import Survival
 
 pytestmark = pytest.mark.filterwarnings("ignore:Database .* cannot survive")
 REGIONAL, IN_EU, IN_EAST = (

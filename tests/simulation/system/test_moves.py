@@ -16,14 +16,14 @@ from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.features.files import imports
 from raylite.actors.features.files.imports import ImportJob
-from raylite.actors.platform.machine import wall_seconds
 from raylite.actors.primary.restore_job import RestoreJob
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import CursorLost, DrainIncomplete, OutcomeUnknown, TransactionLost
+from raylite.client.features.files import importing
+from raylite.client.features.files.requests import TransferRequestSender
 from raylite.policies.placement.location import LocationRequest
-from raylite.router.features.files.transfer import importing
-from raylite.router.features.files.transfer.requests import TransferRequestSender
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import CursorLost, DrainIncomplete, OutcomeUnknown, TransactionLost
+from raylite.runtime.platform.machine import wall_seconds
 
 PRIMARY = "primary:shop"
 

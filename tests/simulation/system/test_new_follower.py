@@ -5,8 +5,8 @@ import asyncio
 from tests.simulation.system.helpers import core_of, elsewhere, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.core.messages import CreateLogRequest
-from raylite.policies.quorum import Member
+from raylite.protocol.quorum import Member
+from raylite.protocol.replication.messages import CreateLogRequest
 
 
 def test_takeover_succeeds_with_a_new_follower_that_missed_the_joint_membership():

@@ -21,13 +21,13 @@ from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.repair import audit
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.policies.placement import hosts as host_placement
 from raylite.policies.placement import promotion
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Overloaded, Unreachable
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 
 SHARED = Config(placement="shared")
 

@@ -18,12 +18,12 @@ from tests.simulation.system.loop import running
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.platform import machine
 from raylite.actors.sqlite.trace import QueryTracer
-from raylite.policies import limits
-from raylite.policies.errors import Error
-from raylite.policies.query import Statement
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.protocol.query import Statement
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.runtime.platform import machine
 
 SLOW_SQL = "SELECT max(n) FROM t"
 

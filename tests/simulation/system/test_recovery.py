@@ -25,19 +25,19 @@ from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.core.entry_writer import LogEntryWriter
-from raylite.actors.platform import machine
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import (
     BookmarkError,
     Corrupt,
     Error,
     NotAllowed,
     Unreachable,
 )
-from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol.rebuilt import RebuiltDatabase
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.runtime.platform import machine
 
 
 def test_database_is_recovered_while_others_keep_running() -> None:

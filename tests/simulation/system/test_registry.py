@@ -21,20 +21,20 @@ from tests.simulation.system.helpers import (
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.platform import machine
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.registry import Registry
-from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import (
+from raylite.policies.placement.location import LocationRequest
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import (
     DatabaseNotFound,
     NoQuorum,
     OutcomeUnknown,
     Unreachable,
 )
-from raylite.policies.placement.location import LocationRequest
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.runtime.platform import machine
 
 
 def test_registry_survives_losing_its_quorum_at_startup() -> None:

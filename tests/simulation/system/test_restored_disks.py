@@ -12,13 +12,13 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.retention import RetentionPass
-from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.actors.registry.lifecycle import removal
-from raylite.policies import limits
-from raylite.policies.errors import Error, NotPrimary, Unreachable
-from raylite.policies.system import REGISTRY_ACTOR_NAME
-from raylite.router.admin.resolution import resolve_log_conflicts
+from raylite.client.system.resolution import resolve_log_conflicts
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NotPrimary, Unreachable
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 PRIMARY = "primary:shop"
 

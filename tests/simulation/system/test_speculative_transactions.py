@@ -6,10 +6,10 @@ import pytest
 from tests.simulation.system.helpers import core_of, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.core.messages import AppendRequest
-from raylite.actors.stream.connection import Connection
-from raylite.policies.config import Config
-from raylite.policies.errors import StatementError, TransactionLost
+from raylite.protocol.config import Config
+from raylite.protocol.errors import StatementError, TransactionLost
+from raylite.protocol.replication.messages import AppendRequest
+from raylite.runtime.stream.connection import Connection
 
 placements = pytest.mark.parametrize("placement", ["dedicated", "shared"])
 

@@ -23,15 +23,15 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.writer.file import PrimaryDatabaseFile
 from raylite.actors.writer.wal_reader import WalReader
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import Config
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import Config
+from raylite.protocol.errors import (
     Corrupt,
     Error,
     StorageFull,
 )
-from raylite.policies.system import primary_actor_name
+from raylite.protocol.system import primary_actor_name
 
 
 @pytest.mark.parametrize("first", [0, 4096])

@@ -9,9 +9,9 @@ from tests.simulation.system.system import SimulatedCluster, System
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cluster.survey import assign_followers_to_nodes
-from raylite.actors.ports.cluster import DiskScanResult
 from raylite.actors.startup.data_directory import DirectoryContents
-from raylite.policies.system import REGISTRY_ACTOR_NAME, FollowerNodeCountTarget
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerNodeCountTarget
+from raylite.runtime.ports.cluster import DiskScanResult
 
 UNHELD = "node-5"
 

@@ -10,10 +10,10 @@ from tests.simulation.system.test_placement import SHARED, ask, created, dedicat
 
 from raylite.actors.registry.placement import reconciler
 from raylite.actors.registry.supervision import restarts
-from raylite.policies import limits
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.restarts import RestartCause
-from raylite.policies.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.protocol import limits
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.restarts import RestartCause
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 ACTORS = ["primary:a", "replica:a:weur", "host:enam:0", ROUTING_ACTOR_NAME]
 

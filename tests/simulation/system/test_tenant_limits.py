@@ -10,10 +10,10 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.features.vectors import indexing
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.registry import Registry
-from raylite.policies.config import Config
-from raylite.policies.database_limits import DatabaseLimits, VersionedLimits
-from raylite.policies.errors import NotAllowed, PartlyApplied, StatementError, Unreachable
-from raylite.policies.system import REGISTRY_ACTOR_NAME
+from raylite.protocol.config import Config
+from raylite.protocol.database_limits import DatabaseLimits, VersionedLimits
+from raylite.protocol.errors import NotAllowed, PartlyApplied, StatementError, Unreachable
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 PRIMARY = "primary:shop"
 placements = pytest.mark.parametrize("placement", ["dedicated", "shared"])

@@ -5,8 +5,8 @@ import asyncio
 from tests.simulation.system.helpers import core_of, insert, used
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.platform.machine import boottime
-from raylite.policies.config import Config
+from raylite.protocol.config import Config
+from raylite.runtime.platform.machine import boottime
 
 
 def record_ticks(ticking):

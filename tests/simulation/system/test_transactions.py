@@ -10,10 +10,10 @@ from tests.simulation.system.helpers import insert, rows, used
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.platform import machine
-from raylite.policies.errors import OutcomeUnknown, Overloaded, PartlyApplied, TransactionLost
-from raylite.policies.system import primary_actor_name
-from raylite.router.client.sessions import AsyncTransaction
+from raylite.client.sessions import AsyncTransaction
+from raylite.protocol.errors import OutcomeUnknown, Overloaded, PartlyApplied, TransactionLost
+from raylite.protocol.system import primary_actor_name
+from raylite.runtime.platform import machine
 
 INSERT = "INSERT INTO t VALUES (?)"
 

@@ -8,11 +8,11 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.registry.usage import collector
 from raylite.actors.registry.usage.collector import UsageCollector
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import Overloaded
-from raylite.policies.features.usage import DAY_SECONDS
-from raylite.policies.system import REGISTRY_ACTOR_NAME
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import Overloaded
+from raylite.protocol.features.usage import DAY_SECONDS
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 PRIMARY = "primary:shop"
 pytestmark = pytest.mark.parametrize("placement", ["dedicated", "shared"])

@@ -10,17 +10,17 @@ from tests.simulation.system.test_reads import delay_reads
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.features.live.watchers import LongPollServer
-from raylite.actors.platform import machine
-from raylite.actors.platform.cancellation import cancelled_query_numbers
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.sqlite.trace import QueryTracer
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.config import Config
-from raylite.policies.errors import DatabaseNotFound, LimitExceeded, Overloaded
-from raylite.policies.system import REGISTRY_ACTOR_NAME
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import Config
+from raylite.protocol.errors import DatabaseNotFound, LimitExceeded, Overloaded
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
 from raylite.router.query.read import ReadRequest
 from raylite.router.query.watch import wait_for_commit
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.cancellation import cancelled_query_numbers
 
 ALL = "SELECT n FROM t ORDER BY n"
 PRIMARY, REPLICA = "primary:shop", "replica:shop:apac"

@@ -20,24 +20,24 @@ from tests.simulation.system.helpers import (
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.platform import machine
 from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.sqlite.execution import GroupCommitRolledBack
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
-from raylite.policies import limits
-from raylite.policies.config import Config
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.config import Config
+from raylite.protocol.errors import (
     ConstraintError,
     Error,
     LimitExceeded,
     OutcomeUnknown,
     StorageFull,
 )
-from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.system import primary_actor_name
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.protocol.system import primary_actor_name
+from raylite.runtime.platform import machine
 
 
 def delay_next_write(seconds: float) -> None:

@@ -8,7 +8,7 @@ from random import Random
 from tests.simulation.system.system import REGIONS, System
 from tests.simulation.system.workload import Ledger, Violation, prepared
 
-from raylite.policies.errors import Unavailable
+from raylite.protocol.errors import Unavailable
 
 SHARE = 0.4
 """The share of runs that have a watcher."""

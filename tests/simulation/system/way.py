@@ -13,6 +13,7 @@ from pathlib import Path
 from types import FrameType
 
 import greenlet
+from tests import source
 from tests.simulation.system.loop import running
 from tests.simulation.system.room import play
 from tests.simulation.system.system import Driver, System
@@ -20,7 +21,7 @@ from tests.simulation.system.workload import prepared
 
 import raylite
 
-FOLDERS = tuple(str(Path(raylite.__file__).parent / name) for name in ("actors", "router", "policies"))
+FOLDERS = tuple(str(Path(raylite.__file__).parent / name) for name in source.FOLDERS)
 Function = tuple[str, str]
 """Its file and its name."""
 Way = Mapping[str, frozenset[Function]]

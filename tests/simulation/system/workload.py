@@ -12,13 +12,13 @@ from random import Random
 
 from tests.simulation.system.system import REGIONS, Driver
 
-from raylite.actors.platform import machine
-from raylite.policies import limits
-from raylite.policies.errors import DatabaseNotFound, Error, OutcomeUnknown, PartlyApplied
-from raylite.policies.system import REGISTRY_ACTOR_NAME, primary_actor_name
-from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.sessions import AsyncSession
-from raylite.router.client.statements import AsyncStatement
+from raylite.client.database import AsyncDatabase
+from raylite.client.sessions import AsyncSession
+from raylite.client.statements import AsyncStatement
+from raylite.protocol import limits
+from raylite.protocol.errors import DatabaseNotFound, Error, OutcomeUnknown, PartlyApplied
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.runtime.platform import machine
 
 TABLE = "CREATE TABLE IF NOT EXISTS t (n INTEGER, pad AS (zeroblob(999 + 0 * n)) STORED)"
 """A page has few rows, so most are not written again."""

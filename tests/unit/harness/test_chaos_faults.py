@@ -21,13 +21,13 @@ from tests.chaos.wrong_streams import dialling
 from tests.unit.log_model import OWNER, begin, entries, position_of
 from tests.unit.stream_world import DIALLER, LISTENER, append, run_on
 
-from raylite.actors.core.messages import AppendReply
 from raylite.actors.follower.journal import Journal
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.server import Server
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import NoReply, StorageFailed, StorageFull, Unreachable
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import NoReply, StorageFailed, StorageFull, Unreachable
+from raylite.protocol.replication.messages import AppendReply
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import Connection
+from raylite.runtime.stream.server import Server
 
 SEGMENT_BYTES = 1 << 20
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.policies.freshness import CommitTimeSamples, round_up_lag_seconds
-from raylite.policies.limits import MAX_COMMIT_HISTORY_SAMPLES
+from raylite.protocol.limits import MAX_COMMIT_HISTORY_SAMPLES
 
 
 def _trail(*samples: tuple[float, str]) -> CommitTimeSamples:

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.regions import Regions
 from raylite.policies.routing import Candidate, Nearest, RoutingPolicy
+from raylite.protocol.regions import Regions
 
 
 def _replica(

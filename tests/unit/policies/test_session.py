@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import BookmarkError
 from raylite.policies.session import SessionState, initial_session_state
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import BookmarkError
 
 _HERE, _ELSEWHERE = empty_log_bookmark("here").history, empty_log_bookmark("elsewhere").history
 _MARKS = st.builds(

@@ -2,8 +2,8 @@ import random
 
 import pytest
 
-from raylite.policies.errors import LimitExceeded, Overloaded
 from raylite.policies.shares import Meter, Pool
+from raylite.protocol.errors import LimitExceeded, Overloaded
 
 
 def fill(pool, client, evict=None, amount=1):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from raylite.router.dbapi import django_backend
+from raylite.integrations.dbapi import django_backend
 
 SKIPPED = {
     "An answer does not say how a column was declared, so without a model dates are texts": {

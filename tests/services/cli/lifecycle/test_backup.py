@@ -12,9 +12,9 @@ from raylite.actors.cluster import ray_calls
 from raylite.actors.cold import marker
 from raylite.actors.cold.object_store import STORE_OPENERS_BY_SCHEME
 from raylite.actors.startup import data_format
-from raylite.policies import limits
-from raylite.router.cli.lifecycle import cluster
-from raylite.router.client.process import process
+from raylite.cli.lifecycle import cluster
+from raylite.client.process import process
+from raylite.protocol import limits
 
 KEY = "0a" * 32
 

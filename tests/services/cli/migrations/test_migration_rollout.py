@@ -8,15 +8,14 @@ import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
+from raylite.cli.migrations import report
+from raylite.cli.migrations.rollout import roll_out_migrations
+from raylite.client import api, matching
+from raylite.client.database import AsyncDatabase
+from raylite.integrations.migrations import migrations
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import OutcomeUnknown, Overloaded
-from raylite.router.admin import matching
-from raylite.router.cli.migrations import report
-from raylite.router.cli.migrations.rollout import roll_out_migrations
-from raylite.router.client import api
-from raylite.router.client.database import AsyncDatabase
-from raylite.router.execution.background import background
-from raylite.router.migrations import migrations
+from raylite.protocol.errors import OutcomeUnknown, Overloaded
+from raylite.router.background import background
 
 TENANTS = ["tenant-a", "tenant-b", "tenant-c"]
 

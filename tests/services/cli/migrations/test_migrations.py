@@ -11,9 +11,9 @@ import pytest
 from tests.services.driver import Driver
 from tests.services.local_system import LocalSystem
 
-from raylite.policies.errors import ConstraintError, NoQuorum, OutcomeUnknown, ParameterError, StatementError
-from raylite.router.client.database import AsyncDatabase
-from raylite.router.migrations import migrations
+from raylite.client.database import AsyncDatabase
+from raylite.integrations.migrations import migrations
+from raylite.protocol.errors import ConstraintError, NoQuorum, OutcomeUnknown, ParameterError, StatementError
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, 678901, UTC)
 

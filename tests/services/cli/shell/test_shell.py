@@ -12,18 +12,18 @@ from unittest.mock import patch
 import pytest
 from prompt_toolkit.completion import CompleteEvent
 from prompt_toolkit.document import Document
+from tests.services.actors.primary.test_cancelling import ENDLESS
 from tests.services.local_cli import cli
-from tests.services.primary.test_cancelling import ENDLESS
 
 import raylite
-from raylite.policies import limits
-from raylite.router.cli.shell import dot_commands, terminal
-from raylite.router.cli.shell.completion import ShellCompleter
-from raylite.router.cli.shell.connection import ShellConnection, TransactionState
-from raylite.router.cli.shell.interpreter import ShellInterpreter
-from raylite.router.cli.shell.printer import ShellResultPrinter
-from raylite.router.client.process import process
-from raylite.router.execution.background import background
+from raylite.cli.shell import dot_commands, terminal
+from raylite.cli.shell.completion import ShellCompleter
+from raylite.cli.shell.connection import ShellConnection, TransactionState
+from raylite.cli.shell.interpreter import ShellInterpreter
+from raylite.cli.shell.printer import ShellResultPrinter
+from raylite.client.process import process
+from raylite.protocol import limits
+from raylite.router.background import background
 from raylite.router.query.request import QueryRequest
 
 pytestmark = pytest.mark.xdist_group("shell")

@@ -6,10 +6,10 @@ import shutil
 from contextlib import closing
 
 import pytest
-from tests.services.primary.test_cancelling import ENDLESS
+from tests.services.actors.primary.test_cancelling import ENDLESS
 from tests.services.shell_terminal import Terminal
 
-from raylite.router.cli.shell.pager import PagedOutput
+from raylite.cli.shell.pager import PagedOutput
 
 UP, TAB, ENTER, CTRL_C, CTRL_D = "\x1b[A", "\t", "\r", "\x03", "\x04"
 

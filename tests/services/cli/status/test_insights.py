@@ -7,8 +7,8 @@ from tests.services.python_system import PythonSystem
 
 import raylite
 from raylite import StatementUsage
-from raylite.router.cli.status.indexes import suggest_indexes
-from raylite.router.cli.status.insights import (
+from raylite.client.monitoring.indexes import suggest_indexes
+from raylite.client.monitoring.insights import (
     add_scans_and_index_suggestions,
     fetch_query_insights,
     rank_statements,

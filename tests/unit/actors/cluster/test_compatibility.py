@@ -16,16 +16,16 @@ import raylite
 from raylite.actors.cluster import compatibility, nodes, ray_private, scheduling, system
 from raylite.actors.registry.registry import Registry
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
-from raylite.policies.quorum import Members
-from raylite.policies.system import FollowerLocation, Node
-from raylite.policies.versions import (
+from raylite.cli.lifecycle import cluster
+from raylite.protocol.errors import NotAllowed, Unreachable, UnsupportedVersion
+from raylite.protocol.quorum import Members
+from raylite.protocol.system import FollowerLocation, Node
+from raylite.protocol.versions import (
     DATA_FORMAT_VERSION,
     PROTOCOL,
     RELEASE,
     unknown_format_error,
 )
-from raylite.router.cli.lifecycle import cluster
 
 GOOD, OTHER = "a" * 56, "b" * 56
 STARTS = [

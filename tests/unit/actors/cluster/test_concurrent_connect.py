@@ -7,7 +7,7 @@ PROGRAM = """
 import os, sys, threading
 import msgspec
 from raylite.actors.cluster import nodes
-from raylite.policies.system import RegistryStartArguments
+from raylite.protocol.system import RegistryStartArguments
 
 plan = msgspec.msgpack.encode(dict.fromkeys(RegistryStartArguments.__struct_fields__))
 nodes.ray_private.kv_get = lambda key: plan if key == nodes._REGISTRY_START_ARGS_GCS_KEY else None

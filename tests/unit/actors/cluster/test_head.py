@@ -10,8 +10,8 @@ import pytest
 
 from raylite.actors.cluster import handle_cache, head, ray_calls
 from raylite.actors.cluster.actor_environment import make_ray_peer_client
-from raylite.policies import limits
-from raylite.policies.errors import Unreachable
+from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
 
 
 @pytest.fixture

@@ -18,12 +18,12 @@ from raylite.actors.cluster.system import ClusterFile, is_listening
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.policies import limits
-from raylite.policies.errors import NotAllowed, Unreachable
-from raylite.policies.quorum import Member, Members
-from raylite.policies.system import Node
-from raylite.router.cli.lifecycle import cluster
-from raylite.router.client import api
+from raylite.cli.lifecycle import cluster
+from raylite.client import api
+from raylite.protocol import limits
+from raylite.protocol.errors import NotAllowed, Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.system import Node
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "i") for number in range(5)))
 
@@ -94,7 +94,7 @@ def test_what_was_opened_in_a_system_that_was_left_says_so_at_once(tmp_path: Pat
 
 
 def test_a_forked_process_is_refused_at_once_and_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylite.router.client.process.process.pid_that_joined_system", 1)
+    monkeypatch.setattr("raylite.client.process.process.pid_that_joined_system", 1)
     monkeypatch.setattr(system, "disconnect_from_ray", pytest.fail)
     with pytest.raises(NotAllowed, match="spawn"):
         raylite.connect("shop")

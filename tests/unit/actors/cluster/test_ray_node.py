@@ -9,7 +9,7 @@ import pytest
 from ray._private import ray_constants, services
 
 from raylite.actors.cluster import nodes, ray_node, ray_private, system
-from raylite.policies.errors import ParameterError
+from raylite.protocol.errors import ParameterError
 
 OUTWARD = "192.0.2.10"
 

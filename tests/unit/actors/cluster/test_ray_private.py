@@ -7,9 +7,10 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from tests.source import source_files
 
 from raylite.actors.cluster import ray_private
-from raylite.policies.errors import UnsupportedVersion
+from raylite.protocol.errors import UnsupportedVersion
 
 ROOT = Path(__file__).parents[4]
 PRIVATE = re.compile(
@@ -26,7 +27,7 @@ with raylite.local():
 
 
 def test_only_one_module_uses_private_apis():
-    sources = [path for folder in ("actors", "router", "policies") for path in (ROOT / folder).rglob("*.py")]
+    sources = source_files()
     assert [path.name for path in sources if PRIVATE.search(path.read_text())] == ["ray_private.py"]
 
 

@@ -20,9 +20,9 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
-from raylite.policies.quorum import Member, Members
-from raylite.policies.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
+from raylite.protocol.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.system import SYSTEM_JSON_FORMAT_VERSION, SystemRecord
 
 REGISTRY = "c01dc01d"
 OLD = SystemRecord(SYSTEM_JSON_FORMAT_VERSION, "old", REGISTRY, "secret")

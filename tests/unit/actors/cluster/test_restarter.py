@@ -9,7 +9,7 @@ import pytest
 
 from raylite.actors.cluster import launch, ray_actors, restarter
 from raylite.actors.cluster.restarter import ActorStartRecipe, Restarter
-from raylite.policies.restarts import RestartCause
+from raylite.protocol.restarts import RestartCause
 
 
 class FakeRay:

@@ -11,7 +11,7 @@ import pytest
 
 from raylite.actors.cluster import ray_actors
 from raylite.actors.cluster.ray_actors import prestart_idle_ray_worker
-from raylite.policies.errors import Unreachable
+from raylite.protocol.errors import Unreachable
 
 
 class Tasks:

@@ -18,12 +18,12 @@ from raylite.actors.cluster.survey import (
     scan_disks_and_start_followers,
 )
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
-from raylite.policies.errors import Corrupt
-from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.storage_nodes import JournalScanScope
-from raylite.policies.quorum import Member, Members
-from raylite.policies.regions import Regions
-from raylite.policies.system import (
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.limits import FOLLOWERS
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import (
     SYSTEM_JSON_FORMAT_VERSION,
     FollowerLocation,
     Node,

@@ -16,12 +16,12 @@ from raylite.actors.registry.catalogue.awake import primary_or_replica_config
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import Unreachable
-from raylite.policies.limits import EXTRA_FOLLOWER_START_DELAY_SECONDS
-from raylite.policies.quorum import Member, Members
-from raylite.policies.regions import Regions
-from raylite.policies.system import (
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.limits import EXTRA_FOLLOWER_START_DELAY_SECONDS
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import (
     STORAGE_NODE_LABEL,
     SYSTEM_JSON_FORMAT_VERSION,
     Node,

@@ -7,7 +7,7 @@ import pytest
 from ray._private import ray_constants
 
 from raylite.actors.cluster import nodes, system
-from raylite.router.cli.main import RootCommandGroup
+from raylite.cli.main import RootCommandGroup
 
 SETTING = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 

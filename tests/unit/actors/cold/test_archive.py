@@ -30,10 +30,10 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_SNAPSHOT_CHUNK_BYTES, COLD_SNAPSHOT_TIMEOUT_SECONDS
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, Unreachable
+from raylite.protocol.limits import COLD_SNAPSHOT_CHUNK_BYTES, COLD_SNAPSHOT_TIMEOUT_SECONDS
+from raylite.protocol.quorum import Member, Members
 
 COUNT = 24
 

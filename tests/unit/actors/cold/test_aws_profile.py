@@ -11,7 +11,7 @@ import pytest
 
 from raylite.actors.cold.aws_profile import obstore_options_from_profile
 from raylite.actors.cold.object_store import open_remote_store
-from raylite.policies.errors import Error, ParameterError
+from raylite.protocol.errors import Error, ParameterError
 
 
 class Recorder(BaseHTTPRequestHandler):

@@ -13,7 +13,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.backup import copy_store, verify_backup
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.features.extensions import READ_CONNECTION_EXTENSIONS
-from raylite.policies.errors import ForeignDirectory, NotAllowed, Unreachable
+from raylite.protocol.errors import ForeignDirectory, NotAllowed, Unreachable
 
 
 @pytest.fixture(scope="module")

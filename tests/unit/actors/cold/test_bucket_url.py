@@ -9,7 +9,7 @@ from tests.unit.s3_server import Server
 
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.startup.cold_location import absolute_cold_storage_address
-from raylite.policies.errors import ParameterError, Unreachable
+from raylite.protocol.errors import ParameterError, Unreachable
 
 
 @pytest.mark.parametrize("variable", ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"])

@@ -10,8 +10,8 @@ from tests.unit.cold_world import DATABASE
 from raylite.actors.cold.chain import SegmentChain, SegmentChainFinder
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import LogChunkIndexRecord, SegmentIndex
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt
 
 ORIGIN = empty_log_bookmark(DATABASE)
 

@@ -12,9 +12,9 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.object_store import ObjectStore
 from raylite.actors.cold.recovery import RecoveryStagingStore
-from raylite.actors.platform import machine
-from raylite.policies import limits
-from raylite.policies.errors import Corrupt, Unreachable
+from raylite.protocol import limits
+from raylite.protocol.errors import Corrupt, Unreachable
+from raylite.runtime.platform import machine
 
 
 class ScriptedS3(BaseHTTPRequestHandler):

@@ -12,7 +12,7 @@ from raylite.actors.cold.backup import copy_store
 from raylite.actors.cold.encryption import BLOCK_BYTES, EncryptedStore
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.retention import delete_archive
-from raylite.policies.errors import Corrupt, NotAllowed
+from raylite.protocol.errors import Corrupt, NotAllowed
 
 OLD, NEW, NAME = "0a" * 32, "1b" * 32, "databases/a/log/x"
 

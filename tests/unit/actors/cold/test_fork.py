@@ -11,9 +11,9 @@ from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, rest
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork, fork_start_position
 from raylite.actors.cold.names import fork_retention_pin_name
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import BookmarkError, Unreachable
-from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import BookmarkError, Unreachable
+from raylite.protocol.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
 FORK = "f02cf02c"
 COUNT = 16

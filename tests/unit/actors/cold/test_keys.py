@@ -18,7 +18,7 @@ from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
+from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES
 
 KEY, LATER = b"k" * IDEMPOTENCY_KEY_BYTES, b"l" * IDEMPOTENCY_KEY_BYTES
 

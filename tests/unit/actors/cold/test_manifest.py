@@ -25,10 +25,10 @@ from raylite.actors.cold.manifest import (
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import SegmentIndex, decode_index, encode_segment
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 
 T = TypeVar("T")
 

@@ -10,10 +10,10 @@ import pytest
 from raylite.actors.cold import connections, marker, pools
 from raylite.actors.cold.access import ArchiveJobRunner, RevocableArchiveAccess
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
-from raylite.policies.errors import ForeignDirectory, Unreachable
-from raylite.policies.regions import Regions
-from raylite.policies.system import Settings
+from raylite.protocol.errors import ForeignDirectory, Unreachable
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import Settings
+from raylite.runtime.platform.executor import ConcurrencyLimitedExecutor, DaemonThreadPoolExecutor
 
 
 def test_idle_thread_exits_and_is_replaced_on_demand():

@@ -28,11 +28,11 @@ from raylite.actors.cold.recovery import (
     upload_epoch_start_entry,
 )
 from raylite.actors.core.history import LogHistory
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import BookmarkError, Corrupt
-from raylite.policies.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
-from raylite.policies.quorum import Member, Members
-from raylite.policies.rebuilt import RecoveryPoint
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt
+from raylite.protocol.limits import EPOCHS_SKIPPED_ON_COLD_RECOVERY
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.rebuilt import RecoveryPoint
 
 COUNT = 12
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"new{n}") for n in range(5)))

@@ -32,19 +32,19 @@ from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.names import archive_folder, fork_retention_pin_name
 from raylite.actors.cold.retention import RetentionPass, delete_archive, find_orphaned_forks
-from raylite.actors.core import messages as m
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.catalogue import DatabaseEntry, Fork
-from raylite.policies.errors import BookmarkError, Corrupt, NotAllowed
-from raylite.policies.limits import (
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.catalogue import DatabaseEntry, Fork
+from raylite.protocol.errors import BookmarkError, Corrupt, NotAllowed
+from raylite.protocol.limits import (
     COLD_RETENTION_SECONDS,
     MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,
 )
-from raylite.policies.regions import Regions
-from raylite.policies.system import Settings
+from raylite.protocol.regions import Regions
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import Settings
 
 CHILD, GRANDCHILD, OTHER = "f02cf02c", "5ec05ec0", "07e407e4"
 COUNT = 12

@@ -38,16 +38,16 @@ from raylite.actors.cold.restore import map_with_read_ahead, restore, restore_by
 from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.cold.snapshot import FilePageSource
 from raylite.actors.cold.timeline import restore_point_at_time
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
-from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory, remove_cached_restore_files
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import BookmarkError, Corrupt, StorageFull, Unreachable
-from raylite.policies.limits import COLD_TEMP_FILE_EXPIRY_SECONDS
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, StorageFull, Unreachable
+from raylite.protocol.limits import COLD_TEMP_FILE_EXPIRY_SECONDS
+from raylite.protocol.replication.chunk import ChunkHeader, ChunkPages, EntryKind, encode
+from raylite.runtime.platform import machine
 
 COUNT = 14
 

@@ -31,9 +31,9 @@ from raylite.actors.cold.retention import RetentionPass, RetentionResult
 from raylite.actors.cold.snapshot import write_snapshot
 from raylite.actors.cold.timeline import restorable_range, restore_point_at_time
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
-from raylite.policies.limits import (
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import BookmarkError, Corrupt, ParameterError
+from raylite.protocol.limits import (
     COLD_RETENTION_SECONDS,
     MAX_OBJECT_STORE_CLOCK_SKEW_SECONDS,
     UNREFERENCED_OBJECT_GRACE_SECONDS,

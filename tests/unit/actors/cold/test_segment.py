@@ -23,9 +23,15 @@ from raylite.actors.cold.names import (
 )
 from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, decode_segment, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode, parse_chunks_metadata
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt, ParameterError, UnsupportedVersion
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt, ParameterError, UnsupportedVersion
+from raylite.protocol.replication.chunk import (
+    ChunkHeader,
+    ChunkPages,
+    EntryKind,
+    encode,
+    parse_chunks_metadata,
+)
 
 _DIGESTS = st.binary(min_size=12, max_size=12)
 bookmarks = st.builds(
@@ -236,7 +242,7 @@ def test_an_envelope_of_a_later_version_is_refused(small: tuple[EncodedSegment, 
 
 def test_chunk_of_a_later_version_is_not_taken_for_corruption():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raylite.actors.core.chunk.CHUNK_FORMAT_VERSION", 9)
+        patch.setattr("raylite.protocol.replication.chunk.CHUNK_FORMAT_VERSION", 9)
         later = encode_segment(
             DATABASE, empty_log_bookmark(DATABASE), [b"\x09" + chunk(1, 1, 0, last=True, time_us=1)[1:]]
         )

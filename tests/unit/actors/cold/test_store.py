@@ -23,7 +23,7 @@ from raylite.actors.cold.marker import (
 )
 from raylite.actors.cold.object_store import TimeoutCallRunner, translate_error
 from raylite.actors.cold.store import Store, fetch_range
-from raylite.policies.errors import (
+from raylite.protocol.errors import (
     Corrupt,
     Error,
     ForeignDirectory,
@@ -32,7 +32,7 @@ from raylite.policies.errors import (
     StorageFull,
     Unreachable,
 )
-from raylite.policies.limits import COLD_TEMP_FILE_EXPIRY_SECONDS
+from raylite.protocol.limits import COLD_TEMP_FILE_EXPIRY_SECONDS
 
 
 @pytest.fixture(params=["memory", "folder", "s3"])

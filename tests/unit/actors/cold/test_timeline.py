@@ -23,7 +23,7 @@ from tests.unit.cold_world import (
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.timeline import restorable_range, restore_point_at_time
-from raylite.policies.errors import Corrupt, ParameterError
+from raylite.protocol.errors import Corrupt, ParameterError
 
 SEED = 20_261_123
 ENTRIES = 240

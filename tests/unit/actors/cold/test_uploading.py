@@ -17,17 +17,17 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.upload_schedule import ReadArchiveStateAction, UploadSchedule, UploadSegmentAction
 from raylite.actors.cold.uploader import Uploader, chunks_before_clock_regression
-from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import LogEntryWriter
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
-from raylite.policies.limits import (
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt, Error, StorageFull, Unreachable
+from raylite.protocol.limits import (
     COLD_SEGMENT_BYTES,
     COLD_SEGMENT_SECONDS,
     COLD_STORAGE_FIRST_RETRY_SECONDS,
     COLD_STORAGE_MAX_RETRY_SECONDS,
     COLD_WAITING_BYTES,
 )
+from raylite.protocol.replication.chunk import parse_chunks_metadata
 
 T = TypeVar("T")
 START = empty_log_bookmark(DATABASE)

@@ -7,10 +7,7 @@ from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core import follower as core
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, parse_chunk_metadata
 from raylite.actors.core.log import StoredLog
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -19,8 +16,11 @@ from raylite.actors.core.log_effects import (
     StorePromisedEpoch,
 )
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.config import DEFAULT_CONFIG
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import Chunk, parse_chunk_metadata
+from raylite.protocol.replication.log_base import LogBase
 
 MEMBERS = members_of("a,b,c")
 START = empty_log_bookmark(DATABASE)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.core.gate import CommitWaitQueue
-from raylite.policies.errors import NotPrimary, Overloaded
+from raylite.protocol.errors import NotPrimary, Overloaded
 
 _OVER = NotPrimary("shop", 3)
 

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.core.history import LogHistory
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark, extend_log_digest
-from raylite.policies.errors import BookmarkError
-from raylite.policies.limits import MAX_KEPT_LOG_DIGESTS
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark, extend_log_digest
+from raylite.protocol.errors import BookmarkError
+from raylite.protocol.limits import MAX_KEPT_LOG_DIGESTS
 
 START = empty_log_bookmark("db")
 

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_idempotency_records
-from raylite.policies.errors import Corrupt
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES
 
 
 def key(number: int) -> bytes:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.scenarios.names import DATABASE, Entries, members_of
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import FetchChunksFromFollower
 from raylite.actors.core.leader import Leader, ProposeMembers
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.takeover import LogChosenAtTakeover
+from raylite.protocol.replication import messages as m
 
 MEMBERS = members_of("a")
 A = follower_peer_id(MEMBERS.current[0])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from tests.scenarios.names import DATABASE, members_of
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.follower import FollowerLog, SendReply
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
@@ -13,7 +12,8 @@ from raylite.actors.core.primary import PrimaryStateMachine
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import LogChosenAtTakeover
-from raylite.policies.bookmark import empty_log_bookmark
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.replication import messages as m
 
 MEMBERS = members_of("a,b,c")
 START = empty_log_bookmark(DATABASE)

@@ -10,12 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries, members_of
 
-from raylite.actors.core.chunk import Chunk, EntryKind
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import JournalRecordLocation, LogIndex
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt
-from raylite.policies.quorum import Members
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.chunk import Chunk, EntryKind
 
 FIRST_MEMBERS = members_of("a,b,c")
 

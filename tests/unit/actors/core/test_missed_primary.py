@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.follower import FollowerLog
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
 
 PLACE = empty_log_bookmark("db")
 MEMBERS = Members(tuple(Member(f"follower:{number}", "mine") for number in range(5)))

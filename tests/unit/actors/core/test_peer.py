@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raylite.actors.core.progress import PeerProgress, PeerReplicationState
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.limits import LEADER_HEARTBEAT_INTERVAL_SECONDS, RETRY_DELAY_SECONDS
-from raylite.policies.quorum import Member
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.limits import LEADER_HEARTBEAT_INTERVAL_SECONDS, RETRY_DELAY_SECONDS
+from raylite.protocol.quorum import Member
 
 START = empty_log_bookmark("db")
 NEVER = float("-inf")

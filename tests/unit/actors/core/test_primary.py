@@ -6,14 +6,14 @@ import msgspec
 import pytest
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.gate import ResponseAwaitingCommit
 from raylite.actors.core.primary import PrimaryPhase, PrimaryStateMachine
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import BookmarkError, NotPrimary, Overloaded
-from raylite.policies.limits import LEASE_CLOCK_DRIFT_SECONDS, WAITING_QUERIES
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import BookmarkError, NotPrimary, Overloaded
+from raylite.protocol.limits import LEASE_CLOCK_DRIFT_SECONDS, WAITING_QUERIES
+from raylite.protocol.replication import messages as m
 
 MEMBERS = members_of("a,b,c")
 A, B, C = (follower_peer_id(member) for member in MEMBERS.all_members)

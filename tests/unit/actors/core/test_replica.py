@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries
 
-from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
-from raylite.actors.core.chunk import Chunk, parse_chunk_metadata
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import Chunk, parse_chunk_metadata
 
 LOGS = ["1/1", "1/2*2", "1/3"], ["2/2", "2/3", "2/4*3"], ["3/3", "3/4", "3/5"]
 BRANCH_AT = {1: "0/0", 2: "1/1", 3: "2/2"}

@@ -6,12 +6,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.scenarios.names import member_of, members_of
 
-from raylite.actors.core import messages as m
 from raylite.actors.core.takeover import LogChosenAtTakeover, PrimaryTakeover
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.limits import RETRY_DELAY_SECONDS
-from raylite.policies.quorum import Member, Members, is_quorum
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.limits import RETRY_DELAY_SECONDS
+from raylite.protocol.quorum import Member, Members, is_quorum
+from raylite.protocol.replication import messages as m
 
 START = empty_log_bookmark("db")
 OLD, BOTH, NEW = members_of("a,b,c"), members_of("a,b,c|c,d,e"), members_of("c,d,e")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.chunk import Chunk, EntryKind
 from raylite.actors.core.window import RecentLogChunkWindow
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.replication.chunk import Chunk, EntryKind
 
 START = empty_log_bookmark("db")
 

@@ -22,7 +22,7 @@ from raylite.actors.follower.checkpoint import (
 )
 from raylite.actors.follower.records import StoreFollowerJoined
 from raylite.actors.follower.recovered_log import RecoveredLog
-from raylite.policies.errors import Corrupt
+from raylite.protocol.errors import Corrupt
 
 DIRECTORY = Path("/journal")
 kept = st.builds(

@@ -13,7 +13,6 @@ import pytest
 
 from raylite.actors.core import follower as core
 from raylite.actors.core import leader as lead
-from raylite.actors.core import messages as m
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreDatabaseDeleted
 from raylite.actors.core.log_index import LogIndex
@@ -26,11 +25,12 @@ from raylite.actors.storage.directory import (
     remove_database_directories,
 )
 from raylite.actors.storage.files import RealFileSystem
-from raylite.policies import limits
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Unreachable
-from raylite.policies.query import Answer, Failure, Query, Rows, StatementMeta, Value
-from raylite.policies.quorum import Member, Members
+from raylite.protocol import limits
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.query import Answer, Failure, Query, Rows, StatementMeta, Value
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
 
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"i{n}") for n in range(5)))
 ORIGIN = empty_log_bookmark("db")

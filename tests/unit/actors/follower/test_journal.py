@@ -15,7 +15,6 @@ from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, OWNER, begin, entries, entry, observe, opened, position_of
 
 from raylite.actors.core.log import UnindexedLogRange
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -31,9 +30,10 @@ from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined, 
 from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.actors.follower.segment import list_segment_numbers, segment_path
 from raylite.actors.storage.files import RealFileSystem
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Corrupt, ForeignDirectory, StorageFailed, StorageFull, Unreachable
-from raylite.policies.quorum import Members
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Corrupt, ForeignDirectory, StorageFailed, StorageFull, Unreachable
+from raylite.protocol.quorum import Members
+from raylite.protocol.replication.log_base import LogBase
 
 
 def reopened(disk: Disk, journal: Journal) -> Journal:

@@ -29,7 +29,7 @@ from raylite.actors.follower.checkpoint import JournalCheckpoint
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import JournalRecord
 from raylite.actors.follower.recovered_log import RecoveredLog
-from raylite.policies.errors import StorageFailed, StorageFull
+from raylite.protocol.errors import StorageFailed, StorageFull
 
 
 class Life:

@@ -10,7 +10,6 @@ import pytest
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, begin, entries, observe, opened, position_of
 
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode, parse_chunk_metadata
 from raylite.actors.core.log_effects import StoreChunk, StoreDatabaseDeleted, StorePromisedEpoch
 from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower.journal import Journal
@@ -27,8 +26,15 @@ from raylite.actors.follower.segment import (
     list_segment_numbers,
     segment_path,
 )
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Corrupt, UnsupportedVersion
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Corrupt, UnsupportedVersion
+from raylite.protocol.replication.chunk import (
+    ChunkHeader,
+    ChunkPages,
+    EntryKind,
+    encode,
+    parse_chunk_metadata,
+)
 
 
 def segment(number: int) -> Path:

@@ -11,14 +11,14 @@ from tests.unit.actors.follower.test_stored_logs import Life
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DATABASES, chunk_of, entry
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import parse_chunks_metadata
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import StoreChunk
-from raylite.actors.stream.codec import WireMessage
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.quorum import Member, Members
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import parse_chunks_metadata
+from raylite.protocol.replication.log_base import LogBase
+from raylite.runtime.stream.codec import WireMessage
 
 MEMBERS = Members((Member("follower:1", "mine"),))
 NOWHERE = Bookmark(1 << 20, 1 << 40, bytes(8), bytes(12))

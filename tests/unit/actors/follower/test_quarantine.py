@@ -13,8 +13,8 @@ from raylite.actors.follower import checkpoint, quarantine
 from raylite.actors.follower import segment as segments
 from raylite.actors.follower.checkpoint import JournalCheckpoint
 from raylite.actors.follower.records import EncodedRecordFields, JournalRecord
-from raylite.policies import limits
-from raylite.policies.errors import UnsupportedVersion
+from raylite.protocol import limits
+from raylite.protocol.errors import UnsupportedVersion
 
 QUARANTINE = DIRECTORY / quarantine.QUARANTINE_FOLDER_NAME
 

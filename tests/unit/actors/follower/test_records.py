@@ -9,9 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.chunk import EntryKind as ChunkKind
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitPosition,
@@ -44,9 +41,12 @@ from raylite.actors.follower.segment import (
     decode_header,
     encode_header,
 )
-from raylite.policies.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt, UnsupportedVersion
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import DATABASE_ID_HASH_BYTES, LOG_DIGEST_BYTES, Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt, UnsupportedVersion
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication.chunk import Chunk
+from raylite.protocol.replication.chunk import EntryKind as ChunkKind
+from raylite.protocol.replication.log_base import LogBase
 
 SALT = b"8 bytes!"
 positions = st.builds(

@@ -23,8 +23,6 @@ from tests.unit.log_model import (
     position_of,
 )
 
-from raylite.actors.core import messages as m
-from raylite.actors.core.log_base import LogBase
 from raylite.actors.core.log_effects import StoreLogBase
 from raylite.actors.core.log_index import JournalRecordLocation
 from raylite.actors.follower import checkpoint
@@ -32,12 +30,14 @@ from raylite.actors.follower.checkpoint import make_deleted_database_entry
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.records import JournalRecord, StoreFollowerJoined
 from raylite.actors.follower.segment import segment_path
-from raylite.actors.stream.codec import WireMessage
-from raylite.actors.stream.connection import WriteBatcher
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import StorageFailed
-from raylite.policies.query import Failure
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import StorageFailed
+from raylite.protocol.query import Failure
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.log_base import LogBase
+from raylite.runtime.stream.codec import WireMessage
+from raylite.runtime.stream.connection import WriteBatcher
 
 INCARNATION = "incarnation of a"
 ENTRIES = entries("a", 12)

@@ -10,12 +10,12 @@ from tests.unit.virtual_loop import run
 
 from raylite.actors.host import guest, guests
 from raylite.actors.host.guests import HostedActorSupervisor
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.policies import limits
-from raylite.policies.errors import Unreachable
-from raylite.policies.hosting import HostActorAssignments
-from raylite.policies.quorum import Members
-from raylite.policies.system import PrimaryConfig, primary_actor_name
+from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.hosting import HostActorAssignments
+from raylite.protocol.quorum import Members
+from raylite.protocol.system import PrimaryConfig, primary_actor_name
+from raylite.runtime.ports.peers import PeerActorClient
 
 
 class Service:

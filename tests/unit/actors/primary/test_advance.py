@@ -10,7 +10,7 @@ import pytest
 
 from raylite.actors.cold.access import StoreFencedError
 from raylite.actors.primary import replay
-from raylite.policies.bookmark import empty_log_bookmark
+from raylite.protocol.bookmark import empty_log_bookmark
 
 
 def test_cancellation_fences_the_download_and_waits_for_its_thread(tmp_path, monkeypatch):

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from raylite.actors.core import messages as m
 from raylite.actors.primary.log_reader import LogReader
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import NoReply, Unreachable
-from raylite.policies.quorum import Member
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import NoReply, Unreachable
+from raylite.protocol.quorum import Member
+from raylite.protocol.replication import messages as m
 
 FIRST, SECOND = Member("follower:0", "a"), Member("follower:1", "b")
 START = Bookmark(1, 1, b"\0" * 4, b"\0" * 12)

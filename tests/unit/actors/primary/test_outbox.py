@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import RecentLogChunkWindow
 from raylite.actors.primary.outbox import PeerOutbox, SharedWalReads
-from raylite.policies import limits
-from raylite.policies.bookmark import empty_log_bookmark
+from raylite.protocol import limits
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.replication.chunk import parse_chunks_metadata
 
 START = empty_log_bookmark("shop")
 PAGES = 300

@@ -8,9 +8,9 @@ from tests.unit.catalogue_database import CatalogueDatabase
 
 from raylite.actors.registry.catalogue.catalogue import DeletedDatabase, Tombstone
 from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
-from raylite.policies.database_limits import NO_LIMITS
-from raylite.policies.errors import ConstraintError, OutcomeUnknown, UnsupportedVersion
-from raylite.policies.quorum import Members
+from raylite.protocol.database_limits import NO_LIMITS
+from raylite.protocol.errors import ConstraintError, OutcomeUnknown, UnsupportedVersion
+from raylite.protocol.quorum import Members
 
 COUNTER = (*MIGRATIONS, ("CREATE TABLE counter (n NOT NULL)", "INSERT INTO counter VALUES (0)"))
 INCREMENT = "UPDATE counter SET n = n + 1"

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
-from raylite.actors.core import messages as m
 from raylite.actors.registry.followers.calls import FollowerClient
-from raylite.actors.stream.connection import Connection
-from raylite.policies.errors import Unreachable
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.replication import messages as m
+from raylite.runtime.stream.connection import Connection
 
 
 class Line:

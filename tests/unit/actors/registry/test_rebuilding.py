@@ -10,16 +10,16 @@ import pytest
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import LogEntryWriter
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder, SurvivingFollowerLogs
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import NotAllowed, Unreachable
-from raylite.policies.quorum import Member, Members
-from raylite.policies.regions import Regions
-from raylite.policies.system import Settings
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import NotAllowed, Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.regions import Regions
+from raylite.protocol.replication import messages as m
+from raylite.protocol.replication.chunk import parse_chunks_metadata
+from raylite.protocol.system import Settings
 
 
 def members_of(names: str) -> Members:

@@ -8,7 +8,7 @@ import pytest
 from tests.unit.actors.registry.test_supervision import World
 
 from raylite.actors.registry.supervision import restarts
-from raylite.policies.restarts import RestartCause
+from raylite.protocol.restarts import RestartCause
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 
 import pytest
 
-from raylite.actors.core import messages as m
 from raylite.actors.registry.supervision.supervisor import has_primary_lease_expired
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Unreachable
-from raylite.policies.quorum import Member, Members
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 SECONDS = 0.05

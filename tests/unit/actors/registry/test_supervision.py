@@ -13,17 +13,17 @@ import pytest
 from tests.unit.cluster_world import FakeCluster
 from tests.unit.virtual_loop import now, run
 
-from raylite.actors.core import messages as m
-from raylite.actors.ports.cluster import ActorProcessState
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.supervision import liveness
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor, detect_registry_failure
-from raylite.policies import limits
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.errors import DatabaseNotFound
-from raylite.policies.quorum import Member, Members
-from raylite.policies.system import FollowerLocation, Node, PrimaryConfig
+from raylite.protocol import limits
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
+from raylite.protocol.system import FollowerLocation, Node, PrimaryConfig
+from raylite.runtime.ports.cluster import ActorProcessState
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 ENTRY = DatabaseEntry("id", "shop", MEMBERS, "weur", ("enam", "weur"), "auto", 0)

@@ -12,11 +12,11 @@ import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
 from raylite.actors.registry.catalogue.tokens import TokenStore
-from raylite.policies import limits
-from raylite.policies.errors import DatabaseNotFound, NotAllowed, Overloaded, ParameterError, Unreachable
-from raylite.policies.tokens import Scope, Token, checked_token_name, format_token, parse_token, secret_digest
-from raylite.router.http.ports import Leave
-from raylite.router.http.tokens import TokenAuthorizer
+from raylite.gateway.http.ports import Leave
+from raylite.gateway.http.tokens import TokenAuthorizer
+from raylite.protocol import limits
+from raylite.protocol.errors import DatabaseNotFound, NotAllowed, Overloaded, ParameterError, Unreachable
+from raylite.protocol.tokens import Scope, Token, checked_token_name, format_token, parse_token, secret_digest
 
 SHOP = "5" * 32
 DELETED_SHOP = "4" * 32  # its id before it was deleted and brought back

@@ -13,9 +13,9 @@ from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
 from raylite.actors.registry.usage.queries import build_statement
 from raylite.actors.registry.usage.store import erase_restricted_sql, prune, store_report
-from raylite.policies import limits
-from raylite.policies.errors import NotAllowed
-from raylite.policies.features.usage import (
+from raylite.protocol import limits
+from raylite.protocol.errors import NotAllowed
+from raylite.protocol.features.usage import (
     Junction,
     ReportId,
     UsageQuery,
@@ -23,9 +23,9 @@ from raylite.policies.features.usage import (
     UsageSample,
     statement_label,
 )
-from raylite.policies.jurisdictions import Jurisdiction
-from raylite.policies.query import Rows, Statement, StatementMeta
-from raylite.policies.status import StatementTotals
+from raylite.protocol.jurisdictions import Jurisdiction
+from raylite.protocol.query import Rows, Statement, StatementMeta
+from raylite.protocol.status import StatementTotals
 
 HOUR, DAY = 3600, 86400
 NOW = 100 * DAY + 5 * HOUR

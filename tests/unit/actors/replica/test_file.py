@@ -11,15 +11,15 @@ import pytest
 from tests.unit.replica_process import state_of
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, cut_into_chunks, doomed
 
-from raylite.actors.core.chunk import EntryKind
-from raylite.actors.platform import machine
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies import limits
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Corrupt
+from raylite.protocol import limits
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.replication.chunk import EntryKind
+from raylite.runtime.platform import machine
 
 
 @pytest.fixture

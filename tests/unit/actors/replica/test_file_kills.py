@@ -17,7 +17,7 @@ from tests.unit.replica_process import KILLED, Numbered, Scenario, Step, state_o
 from tests.unit.replica_process import Counter as Fatal
 from tests.unit.replica_world import DATABASE, Copy, Entry, Primary, Process
 
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
 
 EVERY = int(os.environ.get("RAYLITE_KILL_EVERY", "1"))
 """Kill at each store of this many; 1: at each."""

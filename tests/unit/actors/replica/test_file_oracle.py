@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 from tests.unit.replica_process import state_of
 from tests.unit.replica_world import EXAMPLES, Copy, Entry, Primary, Process, cut_into_chunks
 
-from raylite.actors.core.chunk import decode_pages
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.storage.wal_index import (
@@ -27,7 +26,8 @@ from raylite.actors.storage.wal_index import (
     HEADER_BYTES,
     WalIndexHeader,
 )
-from raylite.policies.bookmark import Bookmark
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.replication.chunk import decode_pages
 
 RACES = 600 * EXAMPLES
 

@@ -12,7 +12,6 @@ import pytest
 from tests.unit.replica_process import check_of
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
 
-from raylite.actors.core.chunk import decode_pages
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -21,8 +20,9 @@ from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMeta
 from raylite.actors.storage.files import RealWalFileOperations
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Corrupt, StorageFull
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Corrupt, StorageFull
+from raylite.protocol.replication.chunk import decode_pages
 
 
 @pytest.fixture

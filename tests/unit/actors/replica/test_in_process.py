@@ -15,7 +15,6 @@ import msgspec
 import pytest
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
 
-from raylite.actors.platform import machine
 from raylite.actors.replica.database import ReplicaDatabase
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.in_process import InProcessReplica
@@ -29,11 +28,12 @@ from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.result_limits import ResultSizeLimiter
 from raylite.actors.storage.directory import REPLICA_POSITION_FILE_NAME, DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
-from raylite.policies import limits
-from raylite.policies.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
-from raylite.policies.config import Config
-from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.sql.hints import FastStatementCache
+from raylite.protocol import limits
+from raylite.protocol.bookmark import PACKED_BOOKMARK_BYTES, Bookmark
+from raylite.protocol.config import Config
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.protocol.sql.hints import FastStatementCache
+from raylite.runtime.platform import machine
 
 
 def asked(sql: str) -> Query:

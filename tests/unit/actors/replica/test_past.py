@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.replica import ReplicaTimeTravelReader
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Unreachable
-from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.regions import Regions
-from raylite.policies.system import Settings
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import Settings
+from raylite.runtime.platform.machine import boottime
 
 
 def test_a_state_that_takes_long_is_built_once_however_often_it_is_asked_for(

@@ -11,13 +11,13 @@ from raylite.actors.features.usage.outbox import UsageOutbox
 from raylite.actors.replica import database
 from raylite.actors.replica.read_counter import ReadQueryCounter
 from raylite.actors.service.responses import QueryResponder
-from raylite.policies import limits
-from raylite.policies.bookmark import empty_log_bookmark
-from raylite.policies.errors import Unreachable
-from raylite.policies.features.usage import ReportId
-from raylite.policies.query import Rows, Statement, StatementMeta
-from raylite.policies.read_counts import MAX_STATEMENTS_PER_REPORT
-from raylite.policies.status import ActorStatus, StatementTotals, with_zero_lag_if_caught_up
+from raylite.protocol import limits
+from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.features.usage import ReportId
+from raylite.protocol.query import Rows, Statement, StatementMeta
+from raylite.protocol.read_counts import MAX_STATEMENTS_PER_REPORT
+from raylite.protocol.status import ActorStatus, StatementTotals, with_zero_lag_if_caught_up
 from raylite.router.transport import read_reports
 
 

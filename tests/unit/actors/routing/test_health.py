@@ -8,8 +8,8 @@ import pytest
 from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
 
 from raylite.actors.routing.health import HealthMonitor
-from raylite.policies import limits
 from raylite.policies.freshness import CommitTimeSamples
+from raylite.protocol import limits
 
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 

@@ -11,17 +11,17 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.read_pool import ReadPool, WriterChangeCounters
 from raylite.actors.scheduler.request import RequestEvent, RequestState, ScheduledRequest
 from raylite.actors.scheduler.resources import SqlExecutionResources
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import Error, LimitExceeded, Overloaded, Unreachable
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import Error, LimitExceeded, Overloaded, Unreachable
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.runtime.platform.machine import boottime
 
 FAST = "SELECT a FROM t"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import RequestEvent, RequestQueue, RequestState, ScheduledRequest
-from raylite.policies.query import Mode, Query
+from raylite.protocol.query import Mode, Query
+from raylite.runtime.platform.machine import boottime
 
 
 def request(seconds: float = 100.0) -> ScheduledRequest:

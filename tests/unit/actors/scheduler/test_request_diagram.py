@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from raylite.actors.scheduler.request import REQUEST_STATE_TRANSITIONS
-from raylite.policies import limits
+from raylite.protocol import limits
 
 PAGE = (Path(__file__).parents[4] / "docs/internals/architecture.md").read_text()
 

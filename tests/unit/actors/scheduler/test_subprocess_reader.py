@@ -13,16 +13,16 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.platform.cancellation import cancel_query_by_number
 from raylite.actors.scheduler import subprocess_reader
 from raylite.actors.scheduler.subprocess_protocol import DatabaseFileToOpen
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import Cancelled, Error, Interrupted, LimitExceeded, Unreachable
-from raylite.policies.query import Mode, Query, Statement, Value
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import Cancelled, Error, Interrupted, LimitExceeded, Unreachable
+from raylite.protocol.query import Mode, Query, Statement, Value
+from raylite.runtime.platform.cancellation import cancel_query_by_number
 
 STUCK = "SELECT instr(hex(zeroblob(8000000)), hex(zeroblob(4000000)) || '1') FROM t"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
@@ -269,8 +269,8 @@ PARENT = """
 import sys
 from raylite.actors.scheduler.subprocess_reader import SubprocessReader
 from raylite.actors.scheduler.subprocess_protocol import DatabaseFileToOpen
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.query import Mode, Query, Statement
 
 reader, file = SubprocessReader(DEFAULT_CONFIG, keeps_file_open=True), DatabaseFileToOpen(sys.argv[1].encode(), True)
 for sql, seconds in ("SELECT 1", 30.0), (sys.argv[2], float(sys.argv[3])):

@@ -13,9 +13,9 @@ import pytest
 from raylite.actors.scheduler.job import ThreadJob
 from raylite.actors.scheduler.resources import SqlExecutionResources
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads, SerialJobQueue
-from raylite.policies import limits
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import Unreachable
+from raylite.protocol import limits
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import Unreachable
 
 WAIT_SECONDS = 30.0
 

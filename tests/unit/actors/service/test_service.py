@@ -8,12 +8,12 @@ from collections.abc import Awaitable
 import pytest
 from tests.services.local_system import LocalSurroundings
 
-from raylite.actors.core.messages import LogStatusRequest
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream.codec import WireMessage, encode_wire_message
-from raylite.actors.stream.connection import Connection
-from raylite.policies.regions import Regions
-from raylite.policies.system import Settings
+from raylite.protocol.regions import Regions
+from raylite.protocol.replication.messages import LogStatusRequest
+from raylite.protocol.system import Settings
+from raylite.runtime.stream.codec import WireMessage, encode_wire_message
+from raylite.runtime.stream.connection import Connection
 
 SETTINGS = Settings("system", "", b"k" * 32, Regions())
 

@@ -12,10 +12,10 @@ from raylite.actors.service import responses
 from raylite.actors.service.metrics import MetricSample, collect_actor_metrics
 from raylite.actors.service.responses import QueryResponder
 from raylite.actors.sqlite.execution import ExecutionResult
-from raylite.policies.bookmark import Bookmark
-from raylite.policies.errors import Error, Overloaded, StatementError
-from raylite.policies.metrics import METRIC_INFO_BY_NAME
-from raylite.policies.query import (
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import Error, Overloaded, StatementError
+from raylite.protocol.metrics import METRIC_INFO_BY_NAME
+from raylite.protocol.query import (
     Answer,
     Failure,
     Mode,
@@ -24,8 +24,8 @@ from raylite.policies.query import (
     Statement,
     StatementMeta,
 )
-from raylite.policies.sql.fingerprints import replace_literals_with_placeholders
-from raylite.policies.status import ActorStatus
+from raylite.protocol.sql.fingerprints import replace_literals_with_placeholders
+from raylite.protocol.status import ActorStatus
 
 MARK = Bookmark(3, 14, b"four", bytes(12))
 ASKED = Query("id", Mode.RUN, (Statement("SELECT n FROM t WHERE n = 1"),), "", 1.0)

@@ -9,8 +9,8 @@ from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.commits import CommitNotifier
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.internal_sql import COMMIT_SQL, InternalSqlRunner
-from raylite.policies.errors import LimitExceeded
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol.errors import LimitExceeded
+from raylite.protocol.query import Mode, Query, Statement
 
 INSERT = "INSERT INTO t VALUES (1)"
 

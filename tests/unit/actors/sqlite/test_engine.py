@@ -10,15 +10,14 @@ import pytest
 
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
 from raylite.actors.features.files.load import open_immutable_database
-from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import (
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import (
     ConstraintError,
     Corrupt,
     LimitExceeded,
@@ -27,7 +26,8 @@ from raylite.policies.errors import (
     StatementError,
     Unreachable,
 )
-from raylite.policies.query import Mode, Query, Rows, Statement, Value
+from raylite.protocol.query import Mode, Query, Rows, Statement, Value
+from raylite.runtime.platform.machine import boottime
 
 
 class Database:

@@ -9,8 +9,8 @@ from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS, AllowedPragmaKind,
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.errors import NotAllowed, StatementError
-from raylite.policies.query import Mode, Query, Statement, Value
+from raylite.protocol.errors import NotAllowed, StatementError
+from raylite.protocol.query import Mode, Query, Statement, Value
 
 
 @pytest.fixture

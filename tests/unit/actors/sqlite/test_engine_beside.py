@@ -13,8 +13,8 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.errors import StatementError
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol.errors import StatementError
+from raylite.protocol.query import Mode, Query, Statement
 
 COUNTERS = "SELECT last_insert_rowid(), changes(), total_changes()"
 WRITES = ["INSERT INTO t VALUES (1)", "SELECT hidden_write()"]

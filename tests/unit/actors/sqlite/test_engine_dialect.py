@@ -10,7 +10,7 @@ from raylite.actors.sqlite.d1_rules import D1_SQLITE_LIMITS
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.query import Dialect, Mode, Query, Statement, StatementMeta, Value
+from raylite.protocol.query import Dialect, Mode, Query, Statement, StatementMeta, Value
 
 WIDE = (
     f"CREATE TABLE wide ({', '.join(f'c{n}' for n in range(D1_SQLITE_LIMITS[apsw.SQLITE_LIMIT_COLUMN] + 1))})"

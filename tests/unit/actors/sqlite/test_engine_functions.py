@@ -18,8 +18,8 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.sqlite.functions import register_sql_functions
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.errors import ConstraintError, StatementError
-from raylite.policies.query import Dialect, Mode, Query, Statement
+from raylite.protocol.errors import ConstraintError, StatementError
+from raylite.protocol.query import Dialect, Mode, Query, Statement
 
 
 @pytest.fixture

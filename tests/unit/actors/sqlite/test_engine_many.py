@@ -10,9 +10,9 @@ import pytest
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies import limits
-from raylite.policies.errors import ConstraintError, LimitExceeded, NotAllowed, ParameterError
-from raylite.policies.query import Mode, Query, Statement, StatementMeta, Value
+from raylite.protocol import limits
+from raylite.protocol.errors import ConstraintError, LimitExceeded, NotAllowed, ParameterError
+from raylite.protocol.query import Mode, Query, Statement, StatementMeta, Value
 
 INSERT = "INSERT INTO t (id, name) VALUES (?, ?)"
 

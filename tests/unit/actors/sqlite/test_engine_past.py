@@ -11,7 +11,7 @@ from tests.unit.actors.sqlite.test_engine import Database, batch, run
 
 from raylite.actors.features.files.load import open_immutable_database
 from raylite.actors.sqlite.engine import Engine
-from raylite.policies.errors import Corrupt, Error, StatementError
+from raylite.protocol.errors import Corrupt, Error, StatementError
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError
-from raylite.policies.query import Mode, Query, Statement, Value
+from raylite.protocol.errors import LimitExceeded, NotAllowed, ParameterError
+from raylite.protocol.query import Mode, Query, Statement, Value
 
 Pair = tuple[Engine, Engine]
 

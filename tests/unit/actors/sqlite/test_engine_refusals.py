@@ -17,9 +17,9 @@ import pytest
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies import limits
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import (
     ConstraintError,
     Corrupt,
     Error,
@@ -30,7 +30,7 @@ from raylite.policies.errors import (
     StatementError,
     StorageFull,
 )
-from raylite.policies.query import Mode, Query, Statement, Value
+from raylite.protocol.query import Mode, Query, Statement, Value
 
 ENDLESS = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c) SELECT count(*) FROM c"
 

@@ -17,9 +17,9 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
-from raylite.policies.query import Dialect, Mode, Query, Statement, Value
+from raylite.protocol.config import DEFAULT_CONFIG, Config
+from raylite.protocol.errors import LimitExceeded, NotAllowed, StatementError
+from raylite.protocol.query import Dialect, Mode, Query, Statement, Value
 
 SECONDS = 5.0
 TABLE = "CREATE TABLE t (id INTEGER PRIMARY KEY, a UNIQUE)"

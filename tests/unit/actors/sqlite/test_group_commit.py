@@ -11,8 +11,8 @@ import pytest
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import ExecutionResult, GroupCommitRolledBack
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.errors import Error
-from raylite.policies.query import Dialect, Mode, Query, Statement, Value
+from raylite.protocol.errors import Error
+from raylite.protocol.query import Dialect, Mode, Query, Statement, Value
 
 INSERT = "INSERT INTO t (a) VALUES (?)"
 SECONDS = 5.0

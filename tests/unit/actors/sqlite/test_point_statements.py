@@ -6,7 +6,7 @@ import apsw
 import pytest
 
 from raylite.actors.sqlite.engine import Engine
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol.query import Mode, Query, Statement
 
 SCHEMA = """
 CREATE TABLE t (id INTEGER PRIMARY KEY, name, n);

@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from raylite.actors.follower.ownership import JournalOwner
-from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
-from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, ParameterError, Unreachable
-from raylite.policies.quorum import Member, Members
-from raylite.policies.system import retention_days_to_seconds
+from raylite.protocol.errors import Corrupt, ForeignDirectory, NotAllowed, ParameterError, Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.system import retention_days_to_seconds
+from raylite.runtime.platform.paths import node_data_directory
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 

@@ -5,7 +5,7 @@ import os
 from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies.bookmark import empty_log_bookmark
+from raylite.protocol.bookmark import empty_log_bookmark
 
 FORK = "f" * 32
 

@@ -24,8 +24,8 @@ from raylite.actors.storage.directory import (
 )
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt, Unreachable
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt, Unreachable
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 
 from raylite.actors.cluster import nodes, preflight
 from raylite.actors.storage.mounts import network_file_system_type
-from raylite.policies.regions import Regions
-from raylite.policies.system import Node, Settings
-from raylite.router.cli.lifecycle import cluster
+from raylite.cli.lifecycle import cluster
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import Node, Settings
 
 MOUNTS = [
     ("none", "/", "ext4", "rw"),

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors.platform.transfer_files import compute_file_digest
 from raylite.actors.storage.spool import ImportExportTempFolder
-from raylite.policies.errors import Interrupted, StorageFull, Unreachable
+from raylite.protocol.errors import Interrupted, StorageFull, Unreachable
+from raylite.runtime.platform.transfer_files import compute_file_digest
 
 
 def test_what_an_earlier_process_left_is_removed(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from raylite.actors.storage.wal_format import (
     frame_offset,
     write_page_into_frame_buffer,
 )
-from raylite.policies.errors import Corrupt
+from raylite.protocol.errors import Corrupt
 
 ORDERS: tuple[ByteOrder, ...] = ("little", "big")
 

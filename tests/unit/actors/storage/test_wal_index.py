@@ -21,7 +21,7 @@ from raylite.actors.storage.wal_index import (
     WalIndex,
     WalIndexHeader,
 )
-from raylite.policies.errors import Corrupt
+from raylite.protocol.errors import Corrupt
 
 HEADER = WalIndexHeader(7, 5, 3, (1, 2), b"saltsalt")
 

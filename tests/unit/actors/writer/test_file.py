@@ -13,7 +13,6 @@ import pytest
 
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
-from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
@@ -21,9 +20,10 @@ from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt, StorageFull
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt, StorageFull
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.runtime.platform.machine import boottime
 
 DATABASE = "d0c"
 

@@ -16,7 +16,6 @@ import apsw
 import msgspec
 import pytest
 
-from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
@@ -26,8 +25,9 @@ from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFi
 from raylite.actors.storage.page_set import PageSet
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.file import PrimaryDatabaseFile
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Mode, Query, Statement
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES, Mode, Query, Statement
+from raylite.protocol.replication.chunk import decode_pages
 
 DATABASE = "d0c"
 VFS_NAME = "numbered"

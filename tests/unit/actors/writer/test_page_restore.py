@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 from tests.unit.actors.writer.test_file_kills import DATABASE, Life, restore_whole_file
 
-from raylite.actors.core.chunk import decode_page_numbers
 from raylite.actors.storage.files import RealWalFileOperations
 from raylite.actors.storage.page_set import PageSet
-from raylite.policies.errors import StorageFull
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol.errors import StorageFull
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.protocol.replication.chunk import decode_page_numbers
 
 
 @pytest.fixture

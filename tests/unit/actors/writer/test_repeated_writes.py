@@ -9,7 +9,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.core.chunk import EntryKind, decode_header, encoded_idempotency_records
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk, WalChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITE_CONNECTION_EXTENSIONS
@@ -18,10 +17,11 @@ from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import DatabaseFileGeneration, DatabaseFileReplay
 from raylite.actors.writer.file import JobResult, PrimaryDatabaseFile
 from raylite.actors.writer.idempotency import decode_write_outcome, encode_write_outcome
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import Corrupt, KeyForgotten, OutcomeNotKept, StatementError, StorageFull
-from raylite.policies.query import IDEMPOTENCY_KEY_BYTES, Mode, Query, Statement, Value
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import Corrupt, KeyForgotten, OutcomeNotKept, StatementError, StorageFull
+from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES, Mode, Query, Statement, Value
+from raylite.protocol.replication.chunk import EntryKind, decode_header, encoded_idempotency_records
 
 DATABASE = "d0c"
 KEY, OTHER = b"k" * IDEMPOTENCY_KEY_BYTES, b"o" * IDEMPOTENCY_KEY_BYTES

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 import pytest
 
 from raylite.actors.core import leader as lead
-from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import LogEntryWriter, NewlyWrittenChunk
 from raylite.actors.core.follower import FollowerLog, SendReply
 from raylite.actors.core.gate import QueryGate, ResponseAwaitingCommit
@@ -19,11 +18,12 @@ from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import LogChosenAtTakeover
 from raylite.actors.writer.handoff import LogChunkHandoffQueue
-from raylite.policies import limits
-from raylite.policies.bookmark import Bookmark, empty_log_bookmark
-from raylite.policies.errors import OutcomeUnknown, StorageFull
-from raylite.policies.limits import LEADER_HEARTBEAT_INTERVAL_SECONDS
-from raylite.policies.quorum import Member, Members
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
+from raylite.protocol.errors import OutcomeUnknown, StorageFull
+from raylite.protocol.limits import LEADER_HEARTBEAT_INTERVAL_SECONDS
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.replication import messages as m
 
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"i{n}") for n in range(5)))
 PEERS = [follower_peer_id(one) for one in MEMBERS.current]

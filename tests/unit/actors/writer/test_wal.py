@@ -12,11 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.unit.replica_world import EXAMPLES, Primary
 
-from raylite.actors.core.chunk import decode_pages
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalReader
-from raylite.policies.errors import Corrupt
+from raylite.protocol.errors import Corrupt
+from raylite.protocol.replication.chunk import decode_pages
 
 
 @pytest.fixture

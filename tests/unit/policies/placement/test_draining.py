@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raylite.policies.errors import InvalidName
 from raylite.policies.placement.draining import NodeIdentifiers, has_usable_node_after_drain, resolve_node_id
-from raylite.policies.system import Node
+from raylite.protocol.errors import InvalidName
+from raylite.protocol.system import Node
 
 NODES = [
     NodeIdentifiers("ab12", "10.0.0.1", "Head"),

@@ -10,8 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylite.policies.errors import InvalidName
-from raylite.policies.limits import FOLLOWER_NODES
 from raylite.policies.placement.followers import (
     assign_follower_actors_to_nodes,
     choose_followers,
@@ -23,9 +21,11 @@ from raylite.policies.placement.followers import (
     tolerated_node_losses,
     zone_failure_domain,
 )
-from raylite.policies.quorum import majority
-from raylite.policies.regions import Regions
-from raylite.policies.system import FollowerLocation, Node
+from raylite.protocol.errors import InvalidName
+from raylite.protocol.limits import FOLLOWER_NODES
+from raylite.protocol.quorum import majority
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import FollowerLocation, Node
 
 _PLAIN = Regions()
 

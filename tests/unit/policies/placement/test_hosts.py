@@ -2,8 +2,6 @@
 
 import pytest
 
-from raylite.policies.catalogue import DatabaseEntry, DatabaseState
-from raylite.policies.config import Config
 from raylite.policies.placement import promotion
 from raylite.policies.placement.hosts import (
     HostActorOccupancy,
@@ -13,6 +11,8 @@ from raylite.policies.placement.hosts import (
     effective_placement_mode,
     needs_another_host_actor,
 )
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.protocol.config import Config
 
 
 @pytest.mark.parametrize(

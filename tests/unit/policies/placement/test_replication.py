@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raylite.policies.errors import InvalidName
 from raylite.policies.placement.replication import ReplicationMode, ReplicationSetting
+from raylite.protocol.errors import InvalidName
 
 _PRESENT = ("weur", "enam")
 

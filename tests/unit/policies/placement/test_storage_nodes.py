@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raylite.policies.limits import FOLLOWER_NODES
+from raylite.cli.status.node_lines import format_node_report
 from raylite.policies.placement.followers import (
     assign_follower_actors_to_nodes,
     choose_followers,
@@ -23,15 +23,15 @@ from raylite.policies.placement.storage_nodes import (
     nodes_for_non_follower_actors,
     recompute_follower_node_count_target,
 )
-from raylite.policies.regions import Regions
-from raylite.policies.system import (
+from raylite.protocol.limits import FOLLOWER_NODES
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import (
     REGION_OF_UNLABELLED_NODES,
     FollowerLocation,
     FollowerNodeCountTarget,
     Node,
     NodeSuitability,
 )
-from raylite.router.cli.status.node_lines import format_node_report
 
 
 def node(name, region="enam", **traits):

@@ -27,8 +27,8 @@ from tests.unit.router_world import (
 )
 from tests.unit.virtual_loop import now, run
 
-from raylite.policies import limits
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.errors import (
     Cancelled,
     Corrupt,
     DatabaseNotFound,
@@ -46,7 +46,7 @@ from raylite.policies.errors import (
     StorageFull,
     Unreachable,
 )
-from raylite.policies.query import (
+from raylite.protocol.query import (
     IDEMPOTENCY_KEY_BYTES,
     RESEND_AS_WRITE_RESPONSE,
     Answer,

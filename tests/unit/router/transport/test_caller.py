@@ -8,19 +8,19 @@ from collections import deque
 import pytest
 from tests.unit import virtual_loop
 
-from raylite.actors.ports.peers import PeerActorClient
-from raylite.actors.stream.handshake import Endpoint
-from raylite.policies import limits
+from raylite.client.runtime import Runtime
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error, NoReply, NotAllowed, Overloaded, Unreachable
-from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.regions import Regions
-from raylite.policies.system import Settings
-from raylite.router.client.runtime import Runtime
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NoReply, NotAllowed, Overloaded, Unreachable
+from raylite.protocol.query import Mode, Query, Statement
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import Settings
 from raylite.router.query.ports import DatabaseRoute
 from raylite.router.transport import connections, latency, local_replicas
 from raylite.router.transport.latency import PING_INTERVAL_BACKOFF, ping_until_closed
 from raylite.router.transport.local_replicas import LocalReplicaReaders
+from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.stream.handshake import Endpoint
 
 SILENT = NoReply("replica:shop:enam", "no answer")
 

@@ -11,24 +11,24 @@ from typing import Any, cast
 
 import pytest
 from tests.services.local_system import LocalSurroundings
-from tests.unit.actors.stream.test_tls import certified
+from tests.unit.runtime.stream.test_tls import certified
 from tests.unit.stream_world import KEY, LARGE, append, run_on, until
 
-from raylite.actors.ports.peers import PeerActorClient
 from raylite.actors.service import service as services
 from raylite.actors.service.service import ActorService
-from raylite.actors.stream import socket_pool
-from raylite.actors.stream.codec import WireMessage, decode_wire_message, encode_wire_message
-from raylite.actors.stream.connection import Connection, DeferredReply, RequestHandler
-from raylite.actors.stream.handshake import Endpoint
-from raylite.policies import limits
-from raylite.policies.errors import Error, NoReply, NotPrimary, Unreachable
-from raylite.policies.query import Failure, Mode, Query, Statement, error_from_failure
-from raylite.policies.regions import Regions
-from raylite.policies.system import Settings
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NoReply, NotPrimary, Unreachable
+from raylite.protocol.query import Failure, Mode, Query, Statement, error_from_failure
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import Settings
 from raylite.router.transport import channels, latency
 from raylite.router.transport.connections import ConnectionPool
 from raylite.router.transport.latency import RoundTripSamples
+from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.stream import socket_pool
+from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
+from raylite.runtime.stream.connection import Connection, DeferredReply, RequestHandler
+from raylite.runtime.stream.handshake import Endpoint
 
 SETTINGS = Settings("system", "", KEY, Regions())
 HOST, FOLLOWER = "host:enam:0", "follower:0"

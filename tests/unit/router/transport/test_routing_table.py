@@ -10,11 +10,11 @@ from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
 from tests.unit.virtual_loop import now
 
 from raylite.actors.routing.routing import Routing
-from raylite.policies.catalogue import RoutingTable
-from raylite.policies.errors import DatabaseNotFound
-from raylite.policies.regions import Regions
+from raylite.client.admin import open_database_handle
 from raylite.policies.routing import Nearest
-from raylite.router.client.admin import open_database_handle
+from raylite.protocol.catalogue import RoutingTable
+from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.regions import Regions
 from raylite.router.transport import routing_table
 from raylite.router.transport.local_replicas import LocalReplicaReaders
 from raylite.router.transport.replica_requests import on_demand_replica_region

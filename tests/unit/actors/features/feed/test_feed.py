@@ -17,13 +17,17 @@ from raylite.actors.features.feed.recorder import ChangeFeedRecorder
 from raylite.actors.features.files.load import apply_uploaded_file
 from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.features.vectors.extension import VectorExtension
-from raylite.actors.platform import machine
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import GroupCommitRolledBack
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies import limits
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import (
+from raylite.client.execution.results import TimedQueryResponse
+from raylite.client.features.feed.settings import read_feed_info
+from raylite.client.features.feed.snapshot import take_snapshot
+from raylite.client.features.feed.streams import AsyncChanges
+from raylite.files.tables.upload import append_table_metadata_trailer
+from raylite.protocol import limits
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import (
     ChangeCursorError,
     ConstraintError,
     Interrupted,
@@ -35,22 +39,18 @@ from raylite.policies.errors import (
     StatementError,
     StorageFull,
 )
-from raylite.policies.features.feed import ALTER_FEED_SQL, CHANGES_TABLE, SETTINGS_TABLE, FeedSettingsChange
-from raylite.policies.features.table_load import (
+from raylite.protocol.features.feed import ALTER_FEED_SQL, CHANGES_TABLE, SETTINGS_TABLE, FeedSettingsChange
+from raylite.protocol.features.table_load import (
     CHUNK_LENGTH_FIELD_BYTES,
     STAGING_TABLE_COLUMNS_SQL,
     BulkLoadTarget,
     RowChunk,
     StagingTableRowChunks,
 )
-from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.features.vectors import INDEX_DDL_REQUESTS_SCHEMA_SQL
-from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
-from raylite.router.execution.results import TimedQueryResponse
-from raylite.router.features.feed.settings import read_feed_info
-from raylite.router.features.feed.snapshot import take_snapshot
-from raylite.router.features.feed.streams import AsyncChanges
-from raylite.router.features.files.tables.upload import append_table_metadata_trailer
+from raylite.protocol.features.transfer import TransferFormat
+from raylite.protocol.features.vectors import INDEX_DDL_REQUESTS_SCHEMA_SQL
+from raylite.protocol.query import Answer, Dialect, Mode, Query, Statement
+from raylite.runtime.platform import machine
 
 SECONDS = 60.0
 

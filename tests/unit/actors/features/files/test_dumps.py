@@ -9,10 +9,10 @@ import pytest
 from tests.unit.actors.features.files.test_load import Loading
 
 from raylite.actors.sqlite.engine import Engine
-from raylite.policies import limits
-from raylite.policies.errors import ConstraintError, NoQuorum, NotAllowed, ParameterError, StatementError
-from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.query import Mode, Query, Statement
+from raylite.protocol import limits
+from raylite.protocol.errors import ConstraintError, NoQuorum, NotAllowed, ParameterError, StatementError
+from raylite.protocol.features.transfer import TransferFormat
+from raylite.protocol.query import Mode, Query, Statement
 
 WRITABLE = "PRAGMA writable_schema=ON;"
 SCHEMA_ROW = "INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)VALUES"

@@ -16,9 +16,9 @@ from raylite.actors.features.files.load_state import FileLoadState
 from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies import limits
-from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.errors import (
+from raylite.protocol import limits
+from raylite.protocol.config import DEFAULT_CONFIG
+from raylite.protocol.errors import (
     ConstraintError,
     Error,
     Interrupted,
@@ -27,8 +27,8 @@ from raylite.policies.errors import (
     NotAllowed,
     StatementError,
 )
-from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.query import Mode, Query, Statement, Value
+from raylite.protocol.features.transfer import TransferFormat
+from raylite.protocol.query import Mode, Query, Statement, Value
 
 
 class Loading:

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies import limits
-from raylite.policies.errors import LimitExceeded, StatementError
-from raylite.policies.sql import splitting
-from raylite.policies.sql.splitting import read_sql_file_statements, split_sql_statements
-from raylite.policies.sql.tokens import strip_trailing_comments
+from raylite.protocol import limits
+from raylite.protocol.errors import LimitExceeded, StatementError
+from raylite.protocol.sql import splitting
+from raylite.protocol.sql.splitting import read_sql_file_statements, split_sql_statements
+from raylite.protocol.sql.tokens import strip_trailing_comments
 
 TRIGGER = (
     "create /* x; */ trigger t after insert on a begin select ';' ; select case 1 when 1 then 2 end; end ;"

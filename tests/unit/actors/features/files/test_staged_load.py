@@ -7,15 +7,15 @@ import pytest
 from tests.unit.actors.features.files.test_load import Loading
 
 from raylite.actors.features.files.load_state import FileLoadState
-from raylite.policies.errors import ConstraintError
-from raylite.policies.features.table_load import (
+from raylite.files.tables.upload import append_table_metadata_trailer
+from raylite.protocol.errors import ConstraintError
+from raylite.protocol.features.table_load import (
     STAGING_TABLE_COLUMNS_SQL,
     BulkLoadTarget,
     RowChunk,
     StagingTableRowChunks,
 )
-from raylite.policies.features.transfer import TransferFormat
-from raylite.router.features.files.tables.upload import append_table_metadata_trailer
+from raylite.protocol.features.transfer import TransferFormat
 
 
 @pytest.mark.parametrize("conflict", ["ABORT", "FAIL", "ROLLBACK"])

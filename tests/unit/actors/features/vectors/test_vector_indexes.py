@@ -21,8 +21,10 @@ from raylite.actors.features.vectors import catalog, schema
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY_DATABASE_FILE_CONTENT
-from raylite.policies import limits
-from raylite.policies.errors import (
+from raylite.client.features.vectors.search import build_search_statement
+from raylite.client.features.vectors.training import train_vec1_model
+from raylite.protocol import limits
+from raylite.protocol.errors import (
     ConstraintError,
     NoQuorum,
     NotAllowed,
@@ -30,16 +32,14 @@ from raylite.policies.errors import (
     PartlyApplied,
     StatementError,
 )
-from raylite.policies.features.feed import ALTER_FEED_SQL, FeedSettingsChange
-from raylite.policies.features.transfer import TransferFormat
-from raylite.policies.features.vectors import (
+from raylite.protocol.features.feed import ALTER_FEED_SQL, FeedSettingsChange
+from raylite.protocol.features.transfer import TransferFormat
+from raylite.protocol.features.vectors import (
     INDEX_DDL_REQUESTS_SCHEMA_SQL,
     INDEX_DDL_REQUESTS_TABLE,
     VectorIndexRequest,
 )
-from raylite.policies.query import Dialect, Mode, Query, Statement
-from raylite.router.features.vectors.search import build_search_statement
-from raylite.router.features.vectors.training import train_vec1_model
+from raylite.protocol.query import Dialect, Mode, Query, Statement
 
 FIXTURE = Path(__file__).parents[4] / "releases" / "vector-index-0.2.0.db.gz"
 ROWS = 1200

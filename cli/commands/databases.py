@@ -1,0 +1,264 @@
+"""The commands that create, list, place and delete databases."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import click
+
+from raylite.cli.commands.common import (
+    UNKNOWN_REGION_HELP,
+    data_dir_option,
+    database_argument,
+    database_pattern_argument,
+    json_option,
+    open_cli_session,
+    yes_option,
+)
+from raylite.cli.commands.help import Command, argument
+from raylite.cli.printing import output
+from raylite.client.monitoring.wording import ACTOR_TABLE_COLUMN_HELP, describe_primary_placement
+from raylite.policies.placement.location import LocationRequest
+from raylite.policies.placement.replication import ReplicationSetting
+from raylite.protocol import limits
+from raylite.protocol.config import DURABILITY_NAMES, PLACEMENT_MODE_NAMES
+
+DEFAULT_LIST_LIMIT: Final = 100
+"""The number of databases that `raylite list` shows by default, without --json."""
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite create shop",
+        "raylite create orders --location weur --replication weur,apac",
+        "raylite create billing --placement dedicated",
+    ],
+)
+@argument(
+    "name",
+    f"The name of the new database: up to {limits.NAME_CHARACTERS} letters, digits, hyphens and underscores, "
+    "starting with a letter or digit.",
+)
+@click.option(
+    "--location",
+    default="",
+    metavar="REGION",
+    help="The region in which to run the database's primary. "
+    "If that region has no node, the nearest region with a node is used.  [default: this node's region]",
+)
+@click.option(
+    "--replication",
+    default="auto",
+    show_default=True,
+    metavar="VALUE",
+    help="Where to run read replicas. Give a comma-separated list of regions, `auto` for every region that has a "
+    f"node, or `disabled` for no replicas. {UNKNOWN_REGION_HELP}",
+)
+@click.option(
+    "--placement",
+    "mode",
+    type=click.Choice(PLACEMENT_MODE_NAMES),
+    default="auto",
+    show_default=True,
+    help="Where the database runs. See `raylite placement`.",
+)
+@click.option(
+    "--durability",
+    type=click.Choice(DURABILITY_NAMES),
+    help="Where the followers run. See `raylite durability`.  [default: the system's setting]",
+)
+@click.option(
+    "--jurisdiction",
+    metavar="NAME",
+    help="Store the database only in this jurisdiction. This cannot change later.",
+)
+@click.option(
+    "--allowed-regions",
+    metavar="REGIONS",
+    help="Store the database only in these comma-separated regions. This cannot change later.",
+)
+@data_dir_option
+@json_option
+def create(
+    name: str,
+    location: str,
+    replication: str,
+    mode: str,
+    durability: str | None,
+    jurisdiction: str | None,
+    allowed_regions: str | None,
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Create an empty database."""
+    from raylite.cli.status import reports
+
+    with open_cli_session(data_dir) as session:
+        where = LocationRequest.parse(durability, allowed_regions, jurisdiction)
+        entry = session.create_database(name, location, replication, mode, where)
+        reports.print_databases([entry], as_json=as_json)
+        if warning := session.database_info(name).warning:
+            output.print_note(f"Warning: {warning}")
+    for region in ReplicationSetting.parse(replication).regions_without_nodes(entry.replica_regions):
+        output.print_note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
+
+
+@click.command(
+    name="list",
+    cls=Command,
+    help_glossaries={
+        "Columns": {
+            "primary": "The region of the primary.",
+            "replicas": "The regions that have a read replica. `*` marks a replica that starts at the first session "
+            "read in its region.",
+            "runs in": "The host that runs the primary, `dedicated` if the primary is an actor of its own, or "
+            "`hibernating` if the database is stopped until its next query.",
+        }
+    },
+    examples=[
+        "raylite list",
+        "raylite list 'tenant-*' --awake",
+        "raylite list --limit 500 --after tenant-0499",
+        "raylite list --json | jq -r '.[].name'",
+    ],
+)
+@database_pattern_argument
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    metavar="N",
+    help=f"Show at most this many databases.  [default: {DEFAULT_LIST_LIMIT}, or all with --json]",
+)
+@click.option("--after", default="", metavar="NAME", help="Start after this name, to get the next page.")
+@click.option("--awake", is_flag=True, help="Leave out hibernating databases.")
+@data_dir_option
+@json_option
+def list_databases_command(
+    pattern: str, limit: int | None, after: str, awake: bool, data_dir: Path | None, as_json: bool
+) -> None:
+    """List databases in the order of their names.
+
+    With --json and a pattern, --limit, --after or --awake, each object also has the keys "placement", "host" and
+    "on_demand". Use the pattern '*' to get these keys for all databases.
+    """
+    from raylite.cli.status import reports
+
+    is_filtered = bool(pattern or after or awake)
+    shown = limit or (None if as_json else DEFAULT_LIST_LIMIT)
+    with open_cli_session(data_dir) as session:
+        page = session.list_databases(
+            pattern, shown and shown + 1, after, awake=awake
+        )  # the extra one shows that more follow
+        entries = page.entries[:shown]
+        if is_filtered or limit:
+            reports.print_databases(entries, as_json=as_json, detailed=True, empty="No databases match.")
+        else:
+            reports.print_databases(entries, as_json=as_json)
+    if len(page.entries) > len(entries):
+        output.print_note(
+            f"Showing {len(entries):,} of {page.total_matches:,} databases. For "
+            f"the next page, use --after {entries[-1].name}"
+        )
+
+
+@click.command(
+    cls=Command, help_glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP}, examples=["raylite info shop"]
+)
+@database_argument
+@data_dir_option
+@json_option
+def info(name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Show a database's regions, size, limits and replica lag.
+
+    The output says where the database runs, and has one row for the primary and one for each running replica. The
+    command does not wake a hibernating database.
+    """
+    from raylite.cli.status import reports
+
+    with open_cli_session(data_dir) as session:
+        found = session.database_info(name)
+        reports.print_database_info(found, session.replicas_not_yet_started(found), as_json=as_json)
+
+
+@click.command(
+    cls=Command,
+    help_glossaries={
+        "Placements": {
+            "auto": "Follow `raylite up --placement`. By default, the first few databases and the busiest ones are "
+            "dedicated, and the others are shared.",
+            "dedicated": "The primary and each replica have a process of their own.",
+            "shared": "The primary and replicas run in hosts, which are processes that many databases share.",
+        }
+    },
+    examples=["raylite placement shop", "raylite placement shop dedicated"],
+)
+@database_argument
+@argument(
+    "mode",
+    "The new placement: auto, dedicated or shared. Omit it to show the current one.",
+    type=click.Choice(PLACEMENT_MODE_NAMES),
+    required=False,
+    metavar="[PLACEMENT]",
+)
+@data_dir_option
+@json_option
+def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool) -> None:
+    """Show or choose where a database runs.
+
+    An awake database moves in the background, so the output can still show its previous location. Queries wait briefly
+    during the move. The command does not wake a hibernating database.
+    """
+    with open_cli_session(data_dir) as session:
+        if mode is not None:
+            session.set_placement(name, mode)
+        found = session.database_info(name)
+        facts: dict[str, object] = {"database": found.name, "placement": found.placement}
+        if as_json:
+            facts |= {"host": found.host, "asleep": found.asleep}
+        else:
+            facts["runs_in"] = describe_primary_placement(found.host, asleep=found.asleep)
+        output.print_key_value_pairs(facts, as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite delete shop", "raylite delete shop --yes"])
+@database_argument
+@yes_option
+@data_dir_option
+@json_option
+def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
+    """Delete a database and all its data.
+
+    If cold storage is on, `raylite undelete` can bring the database back until the retention period (30 days by
+    default) has passed.
+    """
+    if not yes:
+        click.confirm(f"Delete the database {name!r} and all its data?", abort=True, err=True)
+    with open_cli_session(data_dir) as session:
+        session.delete_database(name)
+        output.print_key_value_pairs({"deleted": name}, as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite undelete shop", "raylite undelete shop --as shop-old"])
+@argument("name", "The name or id of the deleted database.")
+@click.option(
+    "--as",
+    "new_name",
+    default="",
+    metavar="NEW",
+    help="Bring the database back under this name. Required if another database now has the original name.",
+)
+@data_dir_option
+@json_option
+def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Bring back a deleted database from cold storage.
+
+    The database returns with the data that it had when it was deleted, and gets a new id. Cold storage keeps a
+    deleted database for the retention period, which is 30 days unless you set `raylite up --retention`.
+    """
+    from raylite.cli.status import reports
+    from raylite.client import api
+
+    with open_cli_session(data_dir):
+        reports.print_databases([api.undelete_database(name, new_name)], as_json=as_json)

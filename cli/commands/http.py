@@ -1,0 +1,297 @@
+"""Commands about the HTTP API: `serve`, and `token create`, `list` and `revoke`."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from raylite.cli.commands.common import (
+    UNKNOWN_REGION_HELP,
+    data_dir_option,
+    json_option,
+    open_cli_session,
+)
+from raylite.cli.commands.help import Command, Group, argument
+from raylite.cli.printing import output
+from raylite.cli.printing.progress import show_progress_spinner
+from raylite.client.moments import format_time_us
+from raylite.protocol import limits
+from raylite.protocol.tokens import Scope, Token
+
+if TYPE_CHECKING:
+    from raylite.actors.cluster.gateways import GatewayOptions
+
+_PEM_FILE_PARAM_TYPE = click.Path(exists=True, dir_okay=False, resolve_path=True)
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite serve",
+        "raylite serve --host 0.0.0.0 --tls-cert cert.pem --tls-key key.pem",
+        "raylite serve --stop",
+        "raylite serve --local --data ./data --database shop --insecure",
+    ],
+)
+@click.option(
+    "--host", default="127.0.0.1", show_default=True, metavar="HOST", help="The address to listen on."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65535),
+    default=limits.DEFAULT_HTTP_GATEWAY_PORT,
+    show_default=True,
+    metavar="PORT",
+    help="The port to listen on.",
+)
+@click.option(
+    "--region",
+    default="",
+    metavar="REGION",
+    help=f"The gateway's region, which determines the nearest replica for its reads. {UNKNOWN_REGION_HELP}  "
+    "[default: the region of the gateway's node]",
+)
+@click.option(
+    "--tls-cert",
+    "certificate",
+    type=_PEM_FILE_PARAM_TYPE,
+    help="Serve HTTPS with this PEM certificate. The file must have the same path on every node that runs a gateway.",
+)
+@click.option(
+    "--tls-key",
+    "private_key",
+    type=_PEM_FILE_PARAM_TYPE,
+    help="The PEM private key that belongs to --tls-cert.",
+)
+@click.option(
+    "--rate",
+    type=click.FloatRange(0),
+    default=0.0,
+    show_default=True,
+    metavar="N",
+    help="Allow each API token N requests per second at each gateway. 0 means no limit.",
+)
+@click.option(
+    "--insecure",
+    is_flag=True,
+    help="Accept requests without an access token. Allowed only if --host is a loopback address.",
+)
+@click.option(
+    "--allow-origin",
+    "origins",
+    multiple=True,
+    metavar="ORIGIN",
+    help="Accept browser requests from the pages of this origin, such as https://example.com. Repeat the option for "
+    "more origins. `*` accepts every request that has a token.",
+)
+@click.option(
+    "--local",
+    is_flag=True,
+    help="Run the databases in this process too, without a Ray cluster, until Ctrl-C. The only token is "
+    "$RAYLITE_TOKEN, or else a random one that the command prints.",
+)
+@click.option(
+    "--database",
+    "databases",
+    multiple=True,
+    metavar="NAME",
+    help="With --local, create this database if it does not exist. Repeat the option for more databases.",
+)
+@click.option(
+    "--every-node",
+    is_flag=True,
+    help="Start a gateway on every storage node, or stop the gateways of all nodes, instead of only on this node.",
+)
+@click.option(
+    "--stop",
+    is_flag=True,
+    help="Stop the gateway that listens on --port, after its in-flight requests finish.",
+)
+@data_dir_option
+@json_option
+def serve(
+    host: str,
+    port: int,
+    region: str,
+    certificate: str | None,
+    private_key: str | None,
+    rate: float,
+    insecure: bool,
+    origins: tuple[str, ...],
+    local: bool,
+    databases: tuple[str, ...],
+    every_node: bool,
+    stop: bool,
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Start or stop the HTTP API.
+
+    The command starts a gateway (an actor that serves the API) on this node and prints its URL. The gateway keeps
+    running in the background after the command exits. Requests need a token from `raylite token create`.
+
+    The gateway serves D1's protocols, and each database at the URL /db/NAME for raylite's and libSQL's clients.
+    """
+    from raylite.actors.cluster.gateways import GatewayOptions
+    from raylite.gateway import gateway
+    from raylite.router.background import background
+
+    if bool(certificate) != bool(private_key):
+        raise click.UsageError("--tls-cert and --tls-key must be used together.")
+    listen = GatewayOptions(host, port, region, certificate or "", private_key or "", insecure, rate, origins)
+    if local:
+        if stop or every_node:
+            raise click.UsageError("--local cannot be used together with --stop or --every-node.")
+        _serve_locally(listen, data_dir, databases, as_json=as_json)
+        return
+    if databases:
+        raise click.UsageError("--database requires --local. Otherwise use `raylite create`.")
+    with open_cli_session(data_dir):
+        if stop:
+            ended = background.run(gateway.stop_gateways(port, every_node=every_node))
+            output.print_list_with_heading("ended", ended, as_json=as_json)
+            return
+        output.print_list_with_heading(
+            "serving", start_http_gateways(listen, every_node=every_node), as_json=as_json
+        )
+
+
+def _serve_locally(
+    listen: GatewayOptions, data_dir: Path | None, databases: tuple[str, ...], *, as_json: bool
+) -> None:
+    from raylite.gateway.local import serve_locally
+    from raylite.router.remote.address import TOKEN_VARIABLE
+    from raylite.runtime.platform.paths import data_directory
+
+    given = os.environ.get(TOKEN_VARIABLE, "").strip()
+    secret, folder = given or secrets.token_hex(16), data_directory(data_dir)
+    facts: dict[str, object] = {"serving": [listen.url], "data": str(folder)}
+    if not (given or listen.allows_unauthenticated):
+        facts["token"] = secret
+    serve_locally(
+        listen, folder, secret, databases, lambda: output.print_key_value_pairs(facts, as_json=as_json)
+    )
+
+
+def start_http_gateways(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
+    """Start the HTTP gateways and return their URLs. This process must already be connected to raylite."""
+    from raylite.gateway import gateway
+    from raylite.router.background import background
+
+    with show_progress_spinner(f"Starting the HTTP API on port {listen.port}"):
+        return background.run(gateway.ensure_gateways_running(listen, every_node=every_node))
+
+
+@click.group(
+    cls=Group,
+    examples=["raylite token create app --scope write", "raylite token list", "raylite token revoke app"],
+)
+def token() -> None:
+    """Manage access tokens for the HTTP API.
+
+    An HTTP client sends its token in the header `Authorization: Bearer TOKEN`.
+    """
+
+
+@token.command(
+    help_glossaries={
+        "Scopes": {
+            "read": "List, inspect and export databases, and run queries that do not write.",
+            "write": "Everything in `read`, and run queries that write.",
+            "admin": "Everything in `write`, and create, configure, restore, import into, delete and undelete "
+            "databases.",
+        }
+    },
+    examples=["raylite token create app --scope write --database shop --days 90"],
+)
+@argument("name", "A unique name for the token, such as the name of its user.")
+@click.option(
+    "--scope",
+    type=click.Choice(list(map(str, Scope))),
+    required=True,
+    help="The level of access that the token grants: read, write or admin.",
+)
+@click.option(
+    "--database",
+    default="",
+    metavar="NAME",
+    help="Restrict the token to this database.  [default: all databases]",
+)
+@click.option(
+    "--days",
+    type=click.FloatRange(0),
+    default=0.0,
+    show_default=True,
+    metavar="DAYS",
+    help="The number of days until the token expires. 0 means that the token never expires.",
+)
+@data_dir_option
+@json_option
+def create(name: str, scope: str, database: str, days: float, data_dir: Path | None, as_json: bool) -> None:
+    """Create an access token for the HTTP API and print it.
+
+    Save the printed token. raylite stores only a hash of the token and cannot show it again.
+    """
+    from raylite.gateway import tokens
+    from raylite.router.background import background
+
+    with open_cli_session(data_dir):
+        made, text = background.run(tokens.create(name, Scope(scope), database, days))
+        output.print_key_value_pairs(
+            _token_details_for_display(made, {made.database_id: database}) | {"token": text}, as_json=as_json
+        )
+
+
+@token.command(name="list", examples=["raylite token list"])
+@data_dir_option
+@json_option
+def list_tokens_command(data_dir: Path | None, as_json: bool) -> None:
+    """List the HTTP API's access tokens, without their secrets."""
+    from raylite.gateway import tokens
+    from raylite.router.background import background
+
+    with open_cli_session(data_dir):
+        found = background.run(tokens.list_api_tokens())
+        names = background.run(tokens.token_database_names_by_id(found))
+        output.print_table(
+            [_token_details_for_display(one, names) for one in found],
+            as_json=as_json,
+            empty="There are no tokens.",
+        )
+
+
+@token.command(examples=["raylite token revoke app"])
+@argument("name", "The name of the token, as shown by `raylite token list`.")
+@data_dir_option
+@json_option
+def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Revoke an access token for the HTTP API.
+
+    HTTP gateways start to reject a revoked token within about 2 seconds. A gateway that cannot reach the registry (the
+    actor that stores the tokens) keeps accepting the token until the gateway reconnects.
+    """
+    from raylite.gateway import tokens
+    from raylite.router.background import background
+
+    with open_cli_session(data_dir):
+        background.run(tokens.revoke(name))
+        output.print_key_value_pairs({"revoked": name}, as_json=as_json)
+
+
+def _token_details_for_display(one: Token, names: Mapping[str, str]) -> dict[str, object]:
+    """Return an API token's details for printing.
+
+    `names` maps database ids to names. A deleted database is not in it, and is shown by its id.
+    """
+    return {
+        "name": one.name,
+        "scope": str(one.scope),
+        "database": names.get(one.database_id, one.database_id) if one.database_id else "all",
+        "created": format_time_us(one.created_us),
+        "expires": format_time_us(one.expires_us) if one.expires_us else "never",
+    }

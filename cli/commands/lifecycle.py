@@ -1,0 +1,235 @@
+"""The commands that start and stop raylite."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from pathlib import Path
+from typing import cast
+
+import click
+
+from raylite.cli.commands.common import (
+    data_dir_option,
+    json_option,
+    jurisdictions_option,
+    none_unless_given,
+    open_cli_session,
+    simulate_wan_option,
+    simulated_regions_option,
+)
+from raylite.cli.commands.help import Command
+from raylite.cli.commands.http import start_http_gateways
+from raylite.cli.files import INPUT_FILE_PARAM_TYPE
+from raylite.cli.lifecycle.settings import parse_setting_overrides
+from raylite.cli.printing import output
+from raylite.client.monitoring.wording import count_with_noun
+from raylite.protocol import limits
+from raylite.protocol.config import PLACEMENT_MODE_NAMES, Config
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite up",
+        "raylite up --regions enam,weur --wan --http 8787",
+        "raylite up --set query_seconds=120 --set sqlite_heap_bytes=2GiB",
+        "raylite up --placement shared",
+        "# Use an existing Ray cluster",
+        "RAY_ADDRESS=auto raylite up --cold s3://bucket/prefix",
+    ],
+)
+@simulated_regions_option
+@simulate_wan_option
+@click.option(
+    "--cold",
+    default="",
+    metavar="LOCATION",
+    help="The location of cold storage, which holds snapshots and logs for time travel and recovery. "
+    "Give a folder that every node can access, or an s3://, gs:// or az:// URL. `off` disables cold storage.  "
+    "[default: the previous setting, or the folder `cold` in the data directory]",
+)
+@jurisdictions_option
+@click.option(
+    "--hibernate",
+    default=limits.HIBERNATE_SECONDS,
+    callback=none_unless_given,
+    show_default=True,
+    metavar="SECONDS",
+    help="Stop a database's processes after this many seconds without a query. "
+    "The next query wakes the database. With 0, only a full host hibernates databases.",
+)
+@click.option(
+    "--retention",
+    default=0.0,
+    metavar="DAYS",
+    help="Days of history to keep for time travel and undelete.  [default: the previous setting, or 30]",
+)
+@click.option(
+    "--placement",
+    "mode",
+    type=click.Choice(PLACEMENT_MODE_NAMES),
+    help="Where databases run: `dedicated` in their own actors, `shared` in hosts, or `auto` in either. "
+    "See `raylite placement`.  [default: the previous setting, or auto]",
+)
+@click.option(
+    "--set",
+    "assignments",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help=f"Change a setting, for this and later starts. Repeat the option to change several. Times are in seconds, "
+    f"and sizes may end in a unit, as in 2GiB. The settings are {', '.join(Config.__struct_fields__)}.",
+)
+@click.option(
+    "--http",
+    "port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="Also start the D1-compatible HTTP API on 127.0.0.1:PORT. See `raylite serve`.",
+)
+@click.option(
+    "--no-dashboard",
+    is_flag=True,
+    help="Start the Ray head node without Ray's dashboard. This saves memory, but `ray job submit` needs it.",
+)
+@data_dir_option
+@json_option
+def up(
+    regions: str,
+    wan: bool,
+    cold: str,
+    jurisdictions: tuple[str, ...],
+    hibernate: float | None,
+    retention: float,
+    mode: str | None,
+    assignments: tuple[str, ...],
+    port: int | None,
+    no_dashboard: bool,
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Start raylite in the background.
+
+    The command starts its own Ray head node on this machine and runs raylite on that node. If RAY_ADDRESS is set,
+    raylite runs on the Ray cluster at that address instead. Existing databases in the data directory are opened again.
+
+    With --json or in a pipe, the output has the Ray cluster's address, and the dashboard URL and authentication token
+    of a head node that the command started. The address is spelled 127.0.0.01 because Ray would replace 127.0.0.1 with
+    the machine's outward address. To submit Ray jobs, set RAY_ADDRESS to the dashboard URL, RAY_AUTH_MODE to `token`
+    and RAY_AUTH_TOKEN to the token.
+
+    On an existing Ray cluster, the command checks cold storage from every storage node. If a node cannot use the
+    location given with --cold, the exit status is 1 and raylite keeps running.
+
+    If raylite is already running, the command does not change raylite's settings, and fails if an option asks for a
+    different value. --http still starts the HTTP API.
+    """
+    from raylite.actors.cluster.gateways import GatewayOptions
+    from raylite.cli.lifecycle import cluster
+
+    overrides = parse_setting_overrides(assignments, mode, jurisdictions)
+    found = cluster.start_raylite_system(
+        data_dir,
+        regions,
+        cold,
+        hibernate,
+        retention,
+        wan=wan,
+        overrides=overrides,
+        dashboard=not no_dashboard,
+    )
+    if port is not None:
+        with open_cli_session(data_dir):
+            found["http"] = start_http_gateways(GatewayOptions("127.0.0.1", port, ""))[0]
+    text = _describe_start(found, data_dir)
+    if not as_json and not found["started"]:
+        found["started"] = "no (raylite is already running and keeps its settings)"
+    output.print_summary(text, found, as_json=as_json)
+
+
+def _describe_start(found: dict[str, object], data_dir: Path | None) -> str:
+    """Return what `raylite up` prints at a terminal: the next steps, and no secret."""
+    data = "" if data_dir is None else f" --data {shlex.quote(str(data_dir))}"
+    state = "is running" if found["started"] else "is already running and keeps its settings"
+    lines = [f"raylite {state}. Its data is in {found['data']}."]
+    if "http" in found:
+        lines.append(f"HTTP API: {found['http']}")
+    if "dashboard" in found:
+        lines.append(f"Ray's dashboard: {found['dashboard']}")
+    lines += ["", f"Open a database:  raylite shell NAME --create{data}"]
+    if "token" in found:  # this command started Ray
+        lines += [f"Show Ray's token: raylite up --json{data}", f"Stop raylite:     raylite down{data}"]
+    return "\n".join(lines)
+
+
+@click.command(
+    cls=Command,
+    examples=["raylite down", "# On your own Ray cluster", "RAY_ADDRESS=auto raylite down && ray stop"],
+)
+@data_dir_option
+@json_option
+def down(data_dir: Path | None, as_json: bool) -> None:
+    """Stop raylite and keep all data.
+
+    The command uploads all acknowledged writes to cold storage. It then stops the processes that `raylite up` started.
+    If the upload fails, the processes are still stopped and the exit status is 1. Writes that were not uploaded remain
+    in the data directory, and raylite uploads them after its next start.
+
+    If you started the Ray cluster yourself, the command only uploads the latest writes to cold storage. raylite keeps
+    running until you stop Ray.
+    """
+    from raylite.cli.lifecycle import cluster
+
+    found = cluster.stop_raylite_system(data_dir)
+    if not as_json:
+        found["ended"] = count_with_noun(len(cast("list[int]", found["ended"])), "process", "processes")
+    output.print_key_value_pairs(found, as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite demo", "raylite demo --wan --seconds 20"])
+@click.option(
+    "--file",
+    "path",
+    type=INPUT_FILE_PARAM_TYPE,
+    help="A file of SQL to load instead of the sample data, or - for standard input. "
+    "The path may be a pipe or a symbolic link.",
+)
+@click.option(
+    "--regions",
+    default="enam,weur,apac",
+    show_default=True,
+    metavar="REGIONS",
+    help="Simulate these regions on this machine, as a comma-separated list of names.",
+)
+@simulate_wan_option
+@click.option(
+    "--seconds",
+    default=6.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="How many seconds the demo's clients spend writing and reading.",
+)
+@click.option(
+    "--data",
+    "data_dir",
+    type=click.Path(path_type=Path),
+    default=None,
+    metavar="DIR",
+    help="Keep the demo's data in this directory.  [default: a temporary directory]",
+)
+@json_option
+def demo(
+    path: Path | None, regions: str, wan: bool, seconds: float, data_dir: Path | None, as_json: bool
+) -> None:
+    """Run a multi-region consistency demo.
+
+    The demo starts a temporary local cluster and loads sample data. Clients in every region then write rows. Each new
+    row is read immediately in three ways: in the writer's session, from another region with the writer's bookmark, and
+    from another region without a bookmark. Only the third read is allowed to be stale.
+
+    At the end, the demo checks that the primary and all replicas hold intact and identical data. The exit status is 1
+    if a check fails.
+    """
+    from raylite.cli.demo import run as run_demo
+
+    sys.exit(run_demo(path, regions.split(","), wan=wan, seconds=seconds, data_dir=data_dir, as_json=as_json))

@@ -1,0 +1,144 @@
+"""The `raylite migrations` commands."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from raylite.cli.commands.common import (
+    data_dir_option,
+    json_option,
+)
+from raylite.cli.commands.help import Group, argument
+from raylite.cli.commands.target import (
+    open_target,
+    resolve_target,
+    url_option,
+)
+from raylite.cli.printing import output
+from raylite.protocol import limits
+
+database_or_pattern_argument = argument(
+    "name",
+    "The name of a database, or a pattern with *, ? or [...] that selects several. Quote a pattern in the shell. "
+    "Omit it if --url has the name.",
+    required=False,
+)
+parallel_databases_option = click.option(
+    "--parallel",
+    type=click.IntRange(1, limits.MAX_MULTI_DATABASE_CONCURRENCY),
+    default=limits.DEFAULT_MULTI_DATABASE_CONCURRENCY,
+    show_default=True,
+    metavar="N",
+    help="With a pattern, the number of databases to work on at the same time.",
+)
+folder_option = click.option(
+    "--folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path("migrations"),
+    show_default=True,
+    metavar="DIR",
+    help="The folder that holds the migration files.",
+)
+
+
+@click.group(
+    cls=Group,
+    examples=[
+        'raylite migrations create shop "add orders"',
+        "raylite migrations list shop",
+        "raylite migrations apply shop",
+    ],
+)
+def migrations() -> None:
+    """Create, list and apply schema migrations.
+
+    A migration is a numbered SQL file. Each database records its applied migrations in the table d1_migrations. The
+    files and the table are compatible with `wrangler d1 migrations`.
+    """
+
+
+@migrations.command(
+    examples=["# Creates migrations/0001_add_orders.sql", 'raylite migrations create shop "add orders"']
+)
+@argument(
+    "name",
+    "A database name, as wrangler requires. It does not affect the file, which you can apply to any database.",
+)
+@argument("message", "A short description, which becomes part of the file name.")
+@folder_option
+@json_option
+def create(name: str, message: str, folder: Path, as_json: bool) -> None:
+    """Create an empty migration file with the next number.
+
+    Write your SQL into the new migration file, then run `raylite migrations apply`. This command does not connect to
+    the database.
+    """
+    from raylite.integrations.migrations import migrations as files
+
+    path = files.create_migration_file(folder, message, datetime.now(UTC))
+    output.print_key_value_pairs({"database": name, "created": str(path)}, as_json=as_json)
+
+
+@migrations.command(
+    name="list",
+    examples=["raylite migrations list shop --folder db/migrations", "raylite migrations list 'tenant-*'"],
+)
+@database_or_pattern_argument
+@folder_option
+@parallel_databases_option
+@url_option
+@data_dir_option
+@json_option
+def list_pending_migrations_command(
+    name: str | None, folder: Path, parallel: int, url: str | None, data_dir: Path | None, as_json: bool
+) -> None:
+    """List the migrations that have not been applied yet.
+
+    With a pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.
+    """
+    _migrate(resolve_target(name, url, data_dir), folder, parallel, data_dir, apply=False, as_json=as_json)
+
+
+@migrations.command(
+    examples=["raylite migrations apply shop", "raylite migrations apply 'tenant-*' --parallel 32"]
+)
+@database_or_pattern_argument
+@folder_option
+@parallel_databases_option
+@url_option
+@data_dir_option
+@json_option
+def apply(
+    name: str | None, folder: Path, parallel: int, url: str | None, data_dir: Path | None, as_json: bool
+) -> None:
+    """Apply the pending migrations in order.
+
+    Each migration runs in its own transaction. If a migration fails, it is rolled back and the database gets no
+    further migrations. Earlier migrations stay applied. A file without statements is an error, and a file that has
+    changed since it was applied gets a warning.
+
+    With a pattern, the command migrates all matching databases in parallel, and continues if one of them fails. It
+    then lists the failures, and the exit status is 1. To resume after a failure or an interruption, run the command
+    again.
+
+    The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
+    is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
+    """
+    _migrate(resolve_target(name, url, data_dir), folder, parallel, data_dir, apply=True, as_json=as_json)
+
+
+def _migrate(
+    target: str, folder: Path, parallel: int, data_dir: Path | None, *, apply: bool, as_json: bool
+) -> None:
+    from raylite.cli.migrations import report, single
+    from raylite.client.matching import is_glob_pattern
+    from raylite.router.remote.address import database_name
+
+    with open_target(target, data_dir):
+        if is_glob_pattern(database_name(target)):
+            report.run_rollout_and_report(target, folder, parallel, apply=apply, as_json=as_json)
+        else:
+            single.migrate_and_report(target, folder, apply=apply, as_json=as_json)

@@ -1,0 +1,254 @@
+"""The commands that show load, problems and running queries."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from pathlib import Path
+
+import click
+
+from raylite.cli.commands.common import (
+    data_dir_option,
+    database_argument,
+    database_pattern_argument,
+    json_option,
+    open_cli_session,
+)
+from raylite.cli.commands.help import Command, argument
+from raylite.client.monitoring.wording import ACTOR_TABLE_COLUMN_HELP, QUERY_RANKING_MEASURES
+from raylite.protocol.errors.extras import require_extra
+
+
+@click.command(
+    cls=Command,
+    help_glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP},
+    examples=["raylite status", "raylite status shop", "raylite status --json | jq .tolerated_nodes"],
+)
+@argument("name", "Show only this database's primary and replicas, as `raylite info` does.", default="")
+@data_dir_option
+@json_option
+def status(name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Show raylite's problems, actors and fault tolerance.
+
+    The fault tolerance is the number of nodes that can be lost without losing committed data. The output also
+    says what the loss of Ray's head node would do, and lists the last day's restarts of actors with their causes. In a
+    wide terminal, the table of actors has extra columns for node, uptime and database size.
+
+    A host has one row for all its guests, which are the primaries and replicas that it runs. The row shows their
+    number, their total sizes, and their worst lag and quorum.
+
+    The exit status is 1 if an actor is still starting, does not respond or reports a problem.
+    """
+    from raylite.cli.status import reports
+    from raylite.client.database import expected_running_actor_names
+
+    with open_cli_session(data_dir) as session:
+        if name:
+            info = session.database_info(name)
+            reports.print_database_info(info, session.replicas_not_yet_started(info), as_json=as_json)
+            is_well = sum(not one.problems for one in info.actors) == len(expected_running_actor_names(info))
+        else:
+            found = session.system_status()
+            reports.print_system_status(found, as_json=as_json)
+            is_well = found.is_healthy
+    if not is_well:
+        raise SystemExit(1)
+
+
+def _column_help_for_top_command() -> dict[str, dict[str, str]]:
+    from raylite.cli.status.top import QUERY_LOAD_COLUMN_HELP
+
+    return {"Columns": QUERY_LOAD_COLUMN_HELP}
+
+
+@click.command(
+    cls=Command,
+    help_glossaries=_column_help_for_top_command,
+    examples=["raylite top", "raylite top 'tenant-*'", "raylite top --every 10 > load.txt"],
+)
+@database_pattern_argument
+@click.option(
+    "--every",
+    default=2.0,
+    type=click.FloatRange(0.2),
+    show_default=True,
+    metavar="SECONDS",
+    help="The number of seconds between screen updates.",
+)
+@data_dir_option
+def top(pattern: str, every: float, data_dir: Path | None) -> None:
+    """Watch the load and problems of all databases.
+
+    The busiest database is listed first. Press q or Ctrl-C to quit. If standard output is not a terminal, the
+    command prints one report and exits.
+
+    Each host has a row with its totals, which the pattern does not filter. Of the databases in hosts, only the busiest
+    are listed.
+    """
+    from raylite.cli.status.top import run_live_view
+
+    with open_cli_session(data_dir) as session:
+        run_live_view(partial(session.status_with_busiest_databases, pattern), every, pattern)
+
+
+@click.command(cls=Command, examples=["raylite ui", "raylite ui --port 0"])
+@click.option(
+    "--host", default="127.0.0.1", show_default=True, metavar="HOST", help="The address to listen on."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=8321,
+    show_default=True,
+    metavar="PORT",
+    help="The port to listen on. 0 selects a free port.",
+)
+@data_dir_option
+def ui(host: str, port: int, data_dir: Path | None) -> None:
+    """Serve a web page to monitor and query databases.
+
+    The web page shows load, problems and expensive queries. You can also use the page to sort, filter, edit and
+    download tables, run SQL, and fork or restore a database. Open the URL that the command prints, and press Ctrl-C to
+    stop the server.
+
+    The URL that the command prints contains a secret key, which gives full access to all databases. The web page is
+    served without TLS, so use an SSH tunnel for remote access.
+
+    The command needs raylite's `ui` extra.
+    """
+    require_extra("`raylite ui`", "ui", "nicegui")
+    from raylite.ui.monitor import SystemMonitor
+    from raylite.ui.serving import serve as serve_pages
+
+    with open_cli_session(data_dir) as session:
+        serve_pages(
+            SystemMonitor(partial(session.status_with_busiest_databases, ""), session.list_databases),
+            host,
+            port,
+            lambda address: click.echo(f"Open {address} (Ctrl-C stops the server)", err=True),
+        )
+
+
+@click.command(
+    cls=Command,
+    examples=["raylite logs", "raylite logs shop --follow", "raylite logs --warnings --json | jq .text"],
+)
+@database_pattern_argument
+@click.option(
+    "-n",
+    "--lines",
+    type=click.IntRange(0),
+    default=50,
+    show_default=True,
+    metavar="N",
+    help="The number of past events to show.",
+)
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option("--warnings", "only_warnings", is_flag=True, help="Show only warnings and errors.")
+@data_dir_option
+@click.option(
+    "--json", "as_json", is_flag=True, help="Print each event as a line of JSON, with all its fields."
+)
+def logs(
+    pattern: str, lines: int, follow: bool, only_warnings: bool, data_dir: Path | None, as_json: bool
+) -> None:
+    """Show this node's log of events and problems.
+
+    The log records changes of state, problems, restarts, and administrative requests to the HTTP API. The command reads
+    logs/raylite.jsonl in the data directory, so it also works when raylite is stopped or does not respond.
+
+    Each node of a cluster has its own log. Run the command on the node whose actors you want to see.
+    """
+    from raylite.cli.logs import print_log
+    from raylite.runtime.platform.log import LOG_FILE_NAME
+    from raylite.runtime.platform.paths import data_directory
+
+    path = data_directory(data_dir) / "logs" / LOG_FILE_NAME
+    print_log(
+        path, pattern, min(lines, sys.maxsize), only_warnings=only_warnings, follow=follow, as_json=as_json
+    )
+
+
+@click.command(cls=Command, examples=["raylite queries"])
+@data_dir_option
+@json_option
+def queries(data_dir: Path | None, as_json: bool) -> None:
+    """List the running queries, longest-running first.
+
+    The list covers all databases and includes open transactions. To stop a query, pass its id to `raylite cancel`.
+    """
+    from raylite.cli.status import reports
+
+    with open_cli_session(data_dir) as session:
+        reports.print_running_queries(session.running_queries(), as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite cancel 5f3a9c01"])
+@argument("query", "The id of the query or transaction, as shown by `raylite queries`.", metavar="ID")
+@data_dir_option
+@json_option
+def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
+    """Cancel a running query and roll back its writes.
+
+    The client that sent the query receives the error `Cancelled`.
+    """
+    from raylite.cli.status import reports
+
+    try:
+        number = int(query, 16)
+    except ValueError:
+        raise click.UsageError(
+            f"{query!r} is not a valid query id. Run `raylite queries` to see the ids."
+        ) from None
+    with open_cli_session(data_dir) as session:
+        reports.print_running_queries([session.cancel_query(number)], as_json=as_json)
+
+
+@click.command(
+    cls=Command,
+    help_glossaries={
+        "Measures": {
+            "ms": "The total time that SQLite spent on all runs of the query.",
+            "runs": "The number of runs.",
+            "slowest_ms": "The time of the slowest run.",
+            "rows_read": "The estimated number of rows that all runs read.",
+            "rows_written": "The number of rows that all runs wrote.",
+            "returned": "The number of rows that all runs returned.",
+        }
+    },
+    examples=["raylite insights shop", "raylite insights shop --sort-by runs --count 5"],
+)
+@database_argument
+@click.option(
+    "--sort-by",
+    type=click.Choice(QUERY_RANKING_MEASURES),
+    default="ms",
+    show_default=True,
+    metavar="MEASURE",
+    help=f"The measure to rank queries by: {', '.join(QUERY_RANKING_MEASURES)}.",
+)
+@click.option(
+    "--count",
+    type=click.IntRange(1),
+    default=10,
+    show_default=True,
+    metavar="N",
+    help="The number of queries to show.",
+)
+@data_dir_option
+@json_option
+def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json: bool) -> None:
+    """Show the most expensive queries and suggest indexes.
+
+    Queries that differ only in their literal values are grouped. If a query scans a whole table, the output shows the
+    scan from the query plan. The output suggests an index only if SQLite would use that index.
+
+    The statistics cover the stored usage of the last 31 days. For a database in a jurisdiction, a statement can appear
+    as a label. See docs/reference/usage.md.
+    """
+    from raylite.cli.status import reports
+    from raylite.client.monitoring.insights import fetch_query_insights as found_insights
+
+    with open_cli_session(data_dir):
+        reports.print_query_insights(found_insights(name, sort_by, count), as_json=as_json)

@@ -1,0 +1,266 @@
+"""The commands that use cold storage: time travel, forks and backups."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import click
+import msgspec
+
+from raylite.cli.commands.common import (
+    TIME_FORMAT_HELP,
+    data_dir_option,
+    database_argument,
+    json_option,
+    jurisdictions_option,
+    open_cli_session,
+    retention_after_recovery_option,
+    simulate_wan_option,
+    simulated_regions_option,
+    yes_option,
+)
+from raylite.cli.commands.help import Command, Group, argument
+from raylite.cli.exit_status import EXIT_FAILED
+from raylite.cli.lifecycle.settings import parse_setting_overrides
+from raylite.cli.printing import output
+from raylite.client.moments import parse_bookmark_or_none, parse_past_time_us
+
+timestamp_option = click.option(
+    "--timestamp",
+    default=None,
+    metavar="TIME",
+    help=f"Use the database's state at this time. {TIME_FORMAT_HELP}",
+)
+bookmark_option = click.option(
+    "--bookmark",
+    default=None,
+    metavar="BOOKMARK",
+    help="Use the database's state at this bookmark. `raylite time-travel info` shows bookmarks.",
+)
+
+
+@click.group(
+    name="time-travel",
+    cls=Group,
+    examples=[
+        "raylite time-travel info shop",
+        "raylite time-travel restore shop --timestamp 2026-01-31T12:00:00Z",
+    ],
+)
+def time_travel() -> None:
+    """Find or restore an earlier state of a database.
+
+    Cold storage keeps every state of a database for the retention period, which is 30 days unless you set `raylite
+    up --retention`. To read an earlier state without restoring it, use `raylite execute --at`.
+    """
+
+
+@time_travel.command(
+    name="info",
+    examples=[
+        "raylite time-travel info shop",
+        "raylite time-travel info shop --timestamp 2026-01-31T12:00:00Z",
+    ],
+)
+@database_argument
+@timestamp_option
+@data_dir_option
+@json_option
+def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as_json: bool) -> None:
+    """Show a database's bookmark and its earliest restore point.
+
+    A bookmark identifies one state of a database. The command shows the bookmark of the current state, or of the
+    state at --timestamp. It also shows the oldest state that can still be restored.
+    """
+    output.print_time_argument_as_utc(timestamp)
+    with open_cli_session(data_dir) as session:
+        output.print_key_value_pairs(session.time_travel_info(name, timestamp), as_json=as_json)
+
+
+@time_travel.command(
+    name="restore",
+    examples=[
+        "raylite time-travel restore shop --timestamp 2026-01-31T12:00:00Z",
+        "# Undo the restore with the undo bookmark that it printed",
+        'raylite time-travel restore shop --bookmark "$UNDO"',
+    ],
+)
+@database_argument
+@timestamp_option
+@bookmark_option
+@yes_option
+@data_dir_option
+@json_option
+def time_travel_restore(
+    name: str, timestamp: str | None, bookmark: str | None, yes: bool, data_dir: Path | None, as_json: bool
+) -> None:
+    """Restore a database to a timestamp or bookmark.
+
+    Give either --timestamp or --bookmark. The restore replaces the database's contents in a single new write, so open
+    sessions keep working. The command prints the bookmark of the state just before the restore. To undo the restore,
+    run the command again with that bookmark.
+
+    At a terminal, the command asks for confirmation. It does not ask in a script or a pipe.
+    """
+    moment = _timestamp_or_bookmark(timestamp, bookmark)
+    if moment is None:
+        raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
+    if not yes and output.is_at_terminal():
+        if parse_bookmark_or_none(moment) is None:  # "10 minutes ago" must not move while the question waits
+            moment = f"{parse_past_time_us(moment) / 1_000_000:.6f}"
+        click.confirm(f"Replace the contents of {name!r} with that earlier state?", abort=True, err=True)
+    with open_cli_session(data_dir) as session:
+        found = session.restore(name, moment)
+        output.print_key_value_pairs({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "raylite fork shop shop-staging",
+        "raylite fork shop shop-january --timestamp 2026-01-31T12:00:00Z",
+    ],
+)
+@argument("name", "The name of the database to copy.")
+@argument("new", "The name of the new database.")
+@timestamp_option
+@bookmark_option
+@data_dir_option
+@json_option
+def fork(
+    name: str, new: str, timestamp: str | None, bookmark: str | None, data_dir: Path | None, as_json: bool
+) -> None:
+    """Copy a database, as it is now or as it was earlier.
+
+    The new database starts from the current state of the source database, unless you give --timestamp or --bookmark.
+    Later writes to either database do not affect the other. In cold storage, the new database reuses the source's
+    existing snapshots and logs instead of copying them.
+    """
+    from raylite.cli.status import reports
+    from raylite.client.database import expected_running_actor_names
+
+    moment = _timestamp_or_bookmark(timestamp, bookmark)
+    with open_cli_session(data_dir) as session:
+        found = session.fork(name, new, moment)
+        # The primary has answered a query, but the replicas of a new database may still be starting.
+        reports.print_database_info(found, expected_running_actor_names(found)[1:], as_json=as_json)
+
+
+@click.command(cls=Command, examples=["raylite verify shop"])
+@database_argument
+@data_dir_option
+@json_option
+def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
+    """Check that cold storage can restore a database.
+
+    The command builds a temporary copy of the database from cold storage alone, and compares the copy with the live
+    database page by page. The primary's node needs free disk space for one copy of the database.
+
+    The exit status is 1 if the live database differs from the copy rebuilt from cold storage, or if either of the two
+    is corrupt.
+    """
+    with open_cli_session(data_dir) as session:
+        found = session.verify_database(name)
+        output.print_key_value_pairs(msgspec.structs.asdict(found), as_json=as_json)
+    sys.exit(EXIT_FAILED if found.problems else 0)
+
+
+@click.command(
+    cls=Command, examples=["raylite backup /mnt/backups/raylite", "raylite backup s3://backups/raylite"]
+)
+@argument(
+    "place", "Where to store the backup: a folder, or an s3://, gs:// or az:// URL.", metavar="LOCATION"
+)
+@click.option(
+    "--jurisdiction",
+    default="",
+    metavar="NAME",
+    help="Back up this jurisdiction's databases, which other backups omit. LOCATION must lie in the jurisdiction.",
+)
+@data_dir_option
+@json_option
+def backup(place: str, jurisdiction: str, data_dir: Path | None, as_json: bool) -> None:
+    """Back up all databases and verify the backup.
+
+    The command copies the contents of cold storage to the backup location. The backup includes the time travel history
+    and every write that was acknowledged before the command started. Later backups to the same location copy only new
+    data.
+
+    To verify the backup, the command restores each database to a temporary file in the data directory. That directory
+    needs enough free space to hold the largest database. The exit status is 1 if a database is incomplete or corrupt in
+    the backup.
+    """
+    from raylite.cli.lifecycle.backup import back_up
+
+    with open_cli_session(data_dir) as session:
+        if "://" not in place and not Path(place).exists() and session.database_exists(place):
+            raise click.UsageError(
+                f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
+                f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."
+            )
+        found = back_up(place, data_dir, jurisdiction)
+        output.print_table([msgspec.structs.asdict(one) for one in found], as_json=as_json)
+    if any(one.problem for one in found):
+        raise SystemExit(EXIT_FAILED)
+
+
+@click.command(cls=Command, examples=["raylite restore s3://backups/raylite --data ./restored"])
+@argument("place", "The folder or URL that was given to `raylite backup`.", metavar="LOCATION")
+@click.option(
+    "--cold",
+    default="",
+    metavar="LOCATION",
+    help="The cold storage that the restored databases will use: a folder, or an s3://, gs:// or az:// URL. "
+    "The backup is copied to this location.  "
+    "[default: the folder `cold` in the data directory]",
+)
+@retention_after_recovery_option
+@simulated_regions_option
+@simulate_wan_option
+@jurisdictions_option
+@data_dir_option
+@json_option
+def restore(
+    place: str,
+    cold: str,
+    retention: float,
+    regions: str,
+    wan: bool,
+    jurisdictions: tuple[str, ...],
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Restore all databases from a backup and start raylite.
+
+    The command copies the backup into cold storage, rebuilds every database from that copy, and starts raylite. The
+    data directory must be empty. The backup is not modified. If an encryption key is set, the backup must be encrypted
+    with it.
+
+    First copy each jurisdiction's backup with `raylite cold copy` and no key, and give that copy with --jurisdiction.
+
+    To return one database to an earlier state, use `raylite time-travel restore`.
+    """
+    from raylite.cli.lifecycle.backup import restore as restored
+    from raylite.cli.status import reports
+
+    reports.print_system_recovery_report(
+        restored(
+            place,
+            data_dir,
+            regions,
+            cold,
+            wan=wan,
+            retention=retention,
+            overrides=parse_setting_overrides((), None, jurisdictions),
+        ),
+        as_json=as_json,
+    )
+
+
+def _timestamp_or_bookmark(timestamp: str | None, bookmark: str | None) -> str | None:
+    if timestamp and bookmark:
+        raise click.UsageError("--timestamp and --bookmark cannot be used together.")
+    moment = bookmark if timestamp is None else timestamp
+    output.print_time_argument_as_utc(moment)
+    return moment

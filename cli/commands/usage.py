@@ -1,0 +1,76 @@
+"""The command `raylite usage`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from raylite.cli.commands.common import data_dir_option, json_option
+from raylite.cli.commands.help import Command, argument
+from raylite.cli.commands.target import open_target, resolve_target, url_option
+from raylite.protocol.limits import USAGE_DAYS
+from raylite.router.remote.address import database_name
+
+
+@click.command(
+    cls=Command,
+    help_glossaries={
+        "Columns": {
+            "reads, writes": "The successful statements that changed nothing, and those that changed the database.",
+            "sent": "The size of the returned rows.",
+            "time (s)": "The total time from the arrival of the requests to their responses.",
+            "size": "The database's latest size in the period.",
+        }
+    },
+    examples=[
+        "raylite usage 'tenant-*'",
+        "raylite usage shop --since '7 days ago'",
+        "raylite usage --since 2026-01-01 --until 2026-02-01 --json > january.json",
+    ],
+)
+@argument(
+    "pattern",
+    "The name of a database, or a pattern with *, ? or [...]. Quote a pattern in the shell.  [default: all]",
+    required=False,
+)
+@click.option(
+    "--since",
+    metavar="TIME",
+    help="The start of the period, in ISO 8601 format, in seconds since 1970, or as in '7 days ago'. "
+    f"A time without a zone is read as UTC.  [default: {USAGE_DAYS} days ago]",
+)
+@click.option("--until", metavar="TIME", help="The end of the period, which is excluded.  [default: now]")
+@url_option
+@data_dir_option
+@json_option
+def usage(
+    pattern: str | None,
+    since: str | None,
+    until: str | None,
+    url: str | None,
+    data_dir: Path | None,
+    as_json: bool,
+) -> None:
+    """Show the queries, rows and storage of each database.
+
+    The figures cover every client, and all of each hour that overlaps the period. The command does not wake a
+    hibernating database.
+
+    --json prints a list with one object for each database. It adds the figures of each hour, region and role, and the
+    costliest statements.
+    """
+    from raylite.cli.printing.progress import show_progress_spinner
+    from raylite.cli.status.usage import print_usage
+    from raylite.client import api
+    from raylite.client.matching import is_glob_pattern
+    from raylite.client.usage import usage as usage_by_database
+
+    target = resolve_target(pattern, url, data_dir, default="*")
+    with open_target(target, data_dir):
+        with show_progress_spinner("Reading usage"):
+            if is_glob_pattern(database_name(target)):
+                found = list(usage_by_database(target, since, until).values())
+            else:  # a misspelled name is an error, and a token for this database is enough
+                found = [api.connect(target).usage(since, until)]
+        print_usage(found, as_json=as_json)

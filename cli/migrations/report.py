@@ -1,0 +1,150 @@
+"""Applies migrations to many databases for the command line, and prints the progress and the result."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterable, Sequence
+from contextlib import closing
+from operator import attrgetter
+from pathlib import Path
+from typing import Final
+
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+from raylite.cli.migrations.rollout import MigrationOutcome, roll_out_migrations
+from raylite.cli.printing import output
+from raylite.cli.printing.progress import console, stderr_console
+from raylite.client.matching import count_matching_databases, iterate_async_generator_blocking
+from raylite.client.monitoring.wording import count_with_noun
+from raylite.integrations.migrations import migrations
+from raylite.router.background import background
+
+_MAX_DATABASES_IN_WARNING: Final = 5
+
+
+def run_rollout_and_report(pattern: str, folder: Path, parallel: int, *, apply: bool, as_json: bool) -> None:
+    """Apply or list the pending migrations of all matching databases. Exit with status 1 if a database fails."""
+    with tempfile.TemporaryDirectory(prefix="raylite-migration-") as temporary:
+        found = migrations.list_migration_files(folder)
+        staged = (
+            migrations.stage_migration_files(found, Path(temporary))
+            if apply
+            else migrations.migrations_with_checksums(found)
+        )
+        total = background.run(count_matching_databases(pattern))
+        with closing(
+            iterate_async_generator_blocking(roll_out_migrations(pattern, staged, parallel, apply=apply))
+        ) as results:
+            outcomes = sorted(
+                _collect_migration_outcomes(results, total, apply=apply), key=attrgetter("database")
+            )
+    _warn_of_changed_files(outcomes)
+    if as_json:
+        output.print_key_value_pairs(_build_json_report(outcomes, apply=apply), as_json=True)
+    else:
+        _print_summary(outcomes, apply=apply)
+    if any(one.error for one in outcomes):
+        raise SystemExit(1)
+
+
+def _collect_migration_outcomes(
+    results: Iterable[MigrationOutcome], total: int, *, apply: bool
+) -> list[MigrationOutcome]:
+    """Collect the migration result of each database, and show the progress on standard error.
+
+    A terminal gets a progress bar. Any other stream gets a line for each database.
+    """
+    outcomes: list[MigrationOutcome] = []
+    warned: set[str] = set()
+    failed, is_terminal = 0, stderr_console.is_terminal
+    title = "Migrating" if apply else "Checking"
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=stderr_console, transient=True, disable=not is_terminal) as progress:
+        task = progress.add_task(title, total=total)
+        try:
+            for outcome in results:
+                outcomes.append(outcome)
+                total = max(total, len(outcomes))  # databases may have been created since the count
+                failed += outcome.error is not None
+                for warning in outcome.warnings:
+                    if warning not in warned:
+                        warned.add(warning)
+                        output.print_note(warning)
+                outcome.warnings = []
+                if outcome.error is not None or not is_terminal:
+                    output.print_note(
+                        f"[{len(outcomes)}/{total}] {outcome.database}: {_describe_outcome(outcome)}"
+                    )
+                description = f"{title} ({failed:,} failed)" if failed else title
+                progress.update(task, description=description, completed=len(outcomes), total=total)
+        except KeyboardInterrupt:
+            output.print_note(
+                f"Interrupted after {len(outcomes):,} of {total:,} databases. Run the command again to resume."
+            )
+            raise
+    return outcomes
+
+
+def _warn_of_changed_files(outcomes: Sequence[MigrationOutcome]) -> None:
+    """Print one warning for each migration file that changed after it was applied, however many databases have it."""
+    databases_of: dict[str, list[str]] = {}
+    for outcome in outcomes:
+        for name in outcome.files_changed_since_applied:
+            databases_of.setdefault(name, []).append(outcome.database)
+    for name, databases in databases_of.items():
+        named, more = databases[:_MAX_DATABASES_IN_WARNING], databases[_MAX_DATABASES_IN_WARNING:]
+        text = ", ".join(named) + (f" and {len(more):,} more" if more else "")
+        output.print_note(migrations.changed_file_warning(name, text))
+
+
+def _describe_outcome(outcome: MigrationOutcome) -> str:
+    if outcome.was_database_deleted:
+        return "skipped, because the database was deleted"
+    if outcome.error is not None:
+        failed = (
+            f"{outcome.pending_migrations[0]} failed"
+            if outcome.pending_migrations
+            else "cannot find the pending migrations"
+        )
+        return f"{failed}: {type(outcome.error).__name__}: {outcome.error}"
+    if outcome.pending_migrations:
+        return f"pending {', '.join(outcome.pending_migrations)}"
+    return f"applied {', '.join(outcome.applied_migrations)}" if outcome.applied_migrations else "up to date"
+
+
+def _print_summary(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> None:
+    failed = [one for one in outcomes if one.error]
+    finished = [one for one in outcomes if not one.error and not one.was_database_deleted]
+    changed = [one for one in finished if one.applied_migrations or one.pending_migrations]
+    for outcome in failed if apply else [*changed, *failed]:
+        console.print(f"{outcome.database}: {_describe_outcome(outcome)}", highlight=False, soft_wrap=True)
+    counts = [
+        f"{len(changed):,} {'migrated' if apply else 'with pending migrations'}",
+        f"{len(finished) - len(changed):,} up to date",
+        f"{len(failed):,} failed",
+    ]
+    if deleted := sum(one.was_database_deleted for one in outcomes):
+        counts.append(f"{deleted:,} deleted")
+    console.print(
+        f"{count_with_noun(len(outcomes), 'database')}: {', '.join(counts)}", highlight=False, soft_wrap=True
+    )
+
+
+def _build_json_report(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> dict[str, object]:
+    return {
+        "applied" if apply else "pending": {
+            one.database: one.applied_migrations if apply else one.pending_migrations
+            for one in outcomes
+            if one.applied_migrations or not (one.error or one.was_database_deleted)
+        },
+        "failed": {
+            one.database: {
+                "migration": one.pending_migrations[0] if one.pending_migrations else None,
+                "error": type(one.error).__name__,
+                "message": str(one.error),
+            }
+            for one in outcomes
+            if one.error
+        },
+        "deleted": [one.database for one in outcomes if one.was_database_deleted],
+    }

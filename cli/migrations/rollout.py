@@ -1,0 +1,99 @@
+"""Applies migrations to every database that matches a pattern.
+
+A rollout has no state of its own. Each migration commits together with its row in the migrations table, and the
+table's unique index rejects a second copy. A rollout can therefore be killed, repeated or run twice at the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from raylite.client import api
+from raylite.client.matching import (
+    iterate_databases_matching_glob,
+    map_databases_concurrently,
+    with_retries,
+)
+from raylite.integrations.migrations import migrations
+from raylite.integrations.migrations.migrations import Migration
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import DatabaseNotFound, Error
+from raylite.router.remote.address import DatabaseUrl, is_url
+
+
+@dataclass(slots=True)
+class MigrationOutcome:
+    """The result of a migration rollout for one database.
+
+    Attributes:
+        database: The database's name.
+        applied_migrations: The migrations that this rollout applied.
+        pending_migrations: The migrations that the database is still known to lack. After an error, the first one has
+            failed.
+        warnings: One message for each skipped file.
+        files_changed_since_applied: The applied migrations whose files have changed since.
+        error: The error that stopped the work on this database.
+        was_database_deleted: Whether the database was deleted during the rollout, which is not a failure.
+    """
+
+    database: str
+    applied_migrations: list[str] = field(default_factory=list)
+    pending_migrations: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    files_changed_since_applied: list[str] = field(default_factory=list)
+    error: Error | None = None
+    was_database_deleted: bool = False
+
+
+def roll_out_migrations(
+    pattern: str, staged: Sequence[Migration], parallel: int, *, apply: bool
+) -> AsyncGenerator[MigrationOutcome]:
+    """Apply the pending migrations to each database that matches `pattern`, and yield each database's result.
+
+    Without `apply`, only find the pending migrations.
+    """
+    return map_databases_concurrently(
+        _matching_databases(pattern),
+        partial(_migrate_database, staged=staged, apply=apply),
+        parallel,
+    )
+
+
+async def _matching_databases(pattern: str) -> AsyncGenerator[DatabaseEntry | DatabaseUrl]:
+    if is_url(pattern):
+        for name in await asyncio.to_thread(api.list_databases, pattern):
+            yield DatabaseUrl(DatabaseUrl.parse(pattern).gateway, name)
+    else:
+        async for entry in iterate_databases_matching_glob(pattern):
+            yield entry
+
+
+async def _migrate_database(
+    entry: DatabaseEntry | DatabaseUrl, staged: Sequence[Migration], *, apply: bool
+) -> MigrationOutcome:
+    outcome = MigrationOutcome(entry.name)
+    try:
+        database = await (
+            api.connect_async(str(entry))
+            if isinstance(entry, DatabaseUrl)
+            else api.open_database_from_entry(entry)
+        )
+        missing, outcome.warnings = await with_retries(
+            partial(migrations.select_pending_migrations, database, staged)
+        )
+        outcome.files_changed_since_applied = await with_retries(
+            partial(migrations.select_changed_migrations, database, staged)
+        )
+        outcome.pending_migrations = [one.name for one in missing]
+        for migration in missing if apply else ():
+            if await with_retries(partial(migrations.apply_staged_migration, database, migration)):
+                outcome.applied_migrations.append(migration.name)
+            outcome.pending_migrations.remove(migration.name)
+    except DatabaseNotFound:
+        outcome.was_database_deleted = True
+    except Error as error:
+        outcome.error = error
+    return outcome

@@ -1,0 +1,1 @@
+"""The Python API: handles, sessions, transactions and administration."""

@@ -1,0 +1,36 @@
+"""The functions of the client API, collected from the modules that implement them."""
+
+from raylite.client.catalogue import (
+    create_database,
+    delete_database,
+    fetch_database_list_page,
+    list_databases,
+    undelete_database,
+)
+from raylite.client.connecting import connect, connect_async, open_database_from_entry
+from raylite.client.in_process import Running, local
+from raylite.client.lifecycle import (
+    init,
+    join_running_system,
+    settings,
+    shutdown,
+    uses_in_process_system,
+)
+
+__all__ = [
+    "Running",
+    "connect",
+    "connect_async",
+    "create_database",
+    "delete_database",
+    "fetch_database_list_page",
+    "init",
+    "join_running_system",
+    "list_databases",
+    "local",
+    "open_database_from_entry",
+    "settings",
+    "shutdown",
+    "undelete_database",
+    "uses_in_process_system",
+]

@@ -1,0 +1,554 @@
+"""The asyncio API for a database. `raylite.client.sync` wraps it for callers without an event loop."""
+
+# ruff: noqa: ASYNC109 - the name that users know; `asyncio.timeout` outside would cancel, and so lose the outcome
+
+from __future__ import annotations
+
+import asyncio
+import warnings
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from os import PathLike, fspath
+from pathlib import Path
+from types import EllipsisType
+from typing import Protocol, Self, TypeVar
+
+import msgspec
+
+from raylite.client.execution.askers import PrimaryAsker
+from raylite.client.execution.conversion import Bindable
+from raylite.client.execution.parameters import build_validated_statement, resolve_timeout_seconds
+from raylite.client.execution.results import Result, TimedQueryResponse, results_from_response
+from raylite.client.execution.session_order import SessionAsker
+from raylite.client.features.feed.settings import (
+    alter_change_feed_settings,
+    build_retention_change,
+    validate_table_names,
+)
+from raylite.client.features.files import loading
+from raylite.client.features.files.exporting import Exporter
+from raylite.client.features.files.importing import Importer
+from raylite.client.features.usage.report import Usage
+from raylite.client.features.vectors import indexes as vector_indexes
+from raylite.client.moments import Moment, parse_bookmark_or_none, parse_past_time_us, parse_period_us
+from raylite.client.sessions import (
+    AsyncDatabaseOrSession,
+    AsyncSession,
+    AsyncTransaction,
+    run_transaction,
+)
+from raylite.client.statements import AsyncPast, AsyncStatement, run_batch
+from raylite.files.dumps.formats import DumpSelection, choose_database_export_format
+from raylite.files.tables.formats import choose_export_format
+from raylite.files.tables.options import Loaded, TableLoadOptions
+from raylite.files.transfers import Exported, ImportedFile, ProgressCallback, Step
+from raylite.policies.session import FIRST_UNCONSTRAINED, initial_session_state
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, Fork
+from raylite.protocol.config import check_setting
+from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, check_limit_changes
+from raylite.protocol.errors import OutcomeUnknown, ParameterError, Unavailable
+from raylite.protocol.features.feed import FeedSettingsChange
+from raylite.protocol.features.transfer import ImportCommittedReply, TransferFormat
+from raylite.protocol.features.vectors import VectorIndex
+from raylite.protocol.hosting import PlacementMode
+from raylite.protocol.names import checked_region_name
+from raylite.protocol.query import Answer, Mode
+from raylite.protocol.query import Statement as SqlStatement
+from raylite.protocol.status import ActorStatus, LocationStatus, Restored, Survival, TimeSpan, Verified
+from raylite.protocol.system import primary_actor_name, replica_actor_name
+from raylite.router.query.router import Router
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.stop import CancellationToken
+
+__all__ = ["AsyncDatabase", "Bindable", "DatabaseInfo"]
+
+T = TypeVar("T")
+
+
+class AsyncDatabase(AsyncDatabaseOrSession):
+    """The asyncio version of `Database`, created by `raylite.connect_async`.
+
+    Use the handle, and every object that it creates, on one event loop at a time. Errors and pickling are the same as
+    for `Database`. If a task is cancelled during a write, the write may still take effect. To limit a call's duration,
+    prefer its `timeout` argument to `asyncio.timeout`, because a cancellation hides the write's outcome.
+
+    Attributes:
+        name: The database's name.
+        seconds: The default time limit for a query, in seconds.
+    """
+
+    _asker: PrimaryAsker
+
+    def __init__(
+        self,
+        router: Router,
+        database_id: str,
+        desk: AdminOperations,
+        seconds: float | None = None,
+    ) -> None:
+        seconds = router.config.query_seconds if seconds is None else seconds
+        self.name, self.seconds = router.name, seconds
+        self._router, self._desk = router, desk
+        self._asker = PrimaryAsker(router, database_id, seconds)
+
+    def __repr__(self) -> str:
+        return f"<database {self.url or self.name} from {self.region}>"
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    @property
+    def url(self) -> str:
+        """The database's URL, or `""` if it was opened by name."""
+        return self._router.url
+
+    @property
+    def region(self) -> str:
+        """The client's region, which determines the nearest replica."""
+        return self._router.region
+
+    @property
+    def asker(self) -> PrimaryAsker:
+        """Internal: the object that runs the queries."""
+        return self._asker
+
+    def prepare(self, sql: str) -> AsyncStatement:
+        """Create a statement that runs on the primary. See `Database.prepare`."""
+        return AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql))
+
+    async def batch(
+        self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
+    ) -> list[Result]:
+        """Run several statements on the primary in one transaction. See `Database.batch`."""
+        return await run_batch(self._asker, statements, timeout)
+
+    async def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
+        """Run an SQL script on the primary, committing each statement separately. See `Database.exec`."""
+        asked = await run_script(self, sql, timeout)
+        return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)
+
+    def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> AsyncSession:
+        """Create a session that reads from the nearest replica and sees its own writes.
+
+        See `Database.with_session`.
+        """
+        state = initial_session_state(constraint or FIRST_UNCONSTRAINED)
+        return AsyncSession(SessionAsker(self._router, self._asker.database_id, self.seconds, state))
+
+    def transaction(self, *, speculative: bool = False) -> AsyncTransaction:
+        """Create an interactive transaction for use with `async with`. See `Database.transaction`.
+
+        Example:
+            ```python
+            import asyncio
+
+
+            async def main():
+                db = await raylite.connect_async("shop")
+                async with db.transaction() as tx:
+                    qty = await tx.prepare("SELECT qty FROM orders WHERE id = 1").first("qty")
+                    await tx.prepare("UPDATE orders SET qty = ? WHERE id = 1").bind(qty - 1).run()
+
+
+            asyncio.run(main())
+            ```
+        """
+        return self.with_session().transaction(speculative=speculative)
+
+    async def run_transaction(
+        self,
+        work: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        timeout: float | None = None,
+        speculative: bool = False,
+    ) -> T:
+        """Await a coroutine function in a transaction and commit. After `TransactionLost`, retry in a new transaction.
+
+        See `Database.run_transaction`.
+        """
+        return await run_transaction(
+            lambda: self.transaction(speculative=speculative),
+            work,
+            resolve_timeout_seconds(timeout, self.seconds, self._router.config),
+        )
+
+    async def at(self, moment: Moment, *, anywhere: bool = False) -> AsyncPast:
+        """Return a read-only view of the database at an earlier bookmark or time. See `Database.at`."""
+        bookmark = await self._resolve_to_bookmark(moment)
+        asker = PrimaryAsker(self._router, self._asker.database_id, self.seconds, bookmark, anywhere=anywhere)
+        return AsyncPast(asker, bookmark)
+
+    async def restore(self, moment: Moment) -> Restored:
+        """Restore the database to its state at an earlier bookmark or time. See `Database.restore`."""
+        return await self._desk.restore(await self._resolve_to_bookmark(moment))
+
+    async def fork(
+        self, name: str, moment: Moment | None = None, *, placement: str = "auto"
+    ) -> AsyncDatabase:
+        """Create an independent copy of the database's current or earlier state. See `Database.fork`."""
+        mode = PlacementMode.parse(placement)
+        bookmark = "" if moment is None else await self._resolve_to_bookmark(moment)
+        return await self._desk.fork(name, bookmark, mode)
+
+    async def _resolve_to_bookmark(self, moment: Moment) -> str:
+        return parse_bookmark_or_none(moment) or await self._desk.bookmark_at_time(parse_past_time_us(moment))
+
+    async def verify(self) -> Verified:
+        """Compare the live database with a copy that is rebuilt from cold storage. See `Database.verify`."""
+        return await self._desk.verify()
+
+    async def span(self) -> TimeSpan:
+        """Return the earliest and latest points that are available for time travel. See `Database.span`."""
+        return await self._desk.span()
+
+    async def export(
+        self,
+        path: str | PathLike[str],
+        *,
+        kind: str | None = None,
+        tables: Sequence[str] = (),
+        schema: bool = True,
+        data: bool = True,
+        table: str | None = None,
+        escape_formulas: bool = False,
+        progress: ProgressCallback | None = None,
+        timeout: float | None = None,
+    ) -> Exported:
+        """Export the database, or one table, to a file. See `Database.export`."""
+        tables = tables if table is None else (*tables, table)
+        target, chosen = Path(fspath(path)), DumpSelection(tuple(tables), schema, data)
+        table_format = choose_export_format(
+            target, kind, schema=schema, data=data, escape_formulas=escape_formulas
+        )
+        if table_format is not None:
+            return await loading.export_table(
+                self._asker, target, tables, table_format, escape_formulas, progress, timeout
+            )
+        form = choose_database_export_format(target, kind)
+        if form is TransferFormat.SQLITE and chosen != DumpSelection():
+            raise ParameterError(
+                "the `tables`, `schema` and `data` options apply only to SQL exports",
+                "Omit these options, or export to a .sql file.",
+            )
+        stop = CancellationToken(
+            resolve_timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config)
+        )
+        bookmark = await self._fetch_latest_bookmark(min(max(stop.seconds_left, 0.001), self.seconds))
+        exporter = Exporter(
+            self._router, self._asker.database_id, bookmark, stop, progress or _ignore_progress
+        )
+        return await exporter.run(target, form, chosen)
+
+    async def import_file(
+        self,
+        path: str | PathLike[str],
+        *,
+        name: str | None = None,
+        progress: ProgressCallback | None = None,
+        timeout: float | None = None,
+    ) -> ImportedFile:
+        """Import an SQL dump or a SQLite file in one transaction. See `Database.import_file`."""
+        return await self._create_file_importer(progress, timeout).run(Path(fspath(path)), name)
+
+    def _create_file_importer(self, progress: ProgressCallback | None, timeout: float | None) -> Importer:
+        stop = CancellationToken(
+            resolve_timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config)
+        )
+        return Importer(self._router, self._asker.database_id, stop, progress or _ignore_progress)
+
+    async def load(
+        self,
+        table: str,
+        source: object,
+        *,
+        kind: str | None = None,
+        types: Mapping[str, str] | None = None,
+        encoding: str | None = None,
+        delimiter: str | None = None,
+        decimal: str | None = None,
+        header: bool = True,
+        skip_lines: int | None = None,
+        quotes: bool | None = None,
+        key: str | None = None,
+        sheet: str | None = None,
+        progress: ProgressCallback | None = None,
+        timeout: float | None = None,
+    ) -> Loaded:
+        """Load a file, a data frame or Arrow data into a table in one transaction. See `Database.load`."""
+        options = TableLoadOptions(
+            kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines, quotes, key, sheet
+        )
+        return await loading.load_table(self._asker, table, source, options, progress, timeout)
+
+    async def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
+        """Record all later changes of some tables in the change feed. See `Database.enable_changes`."""
+        await alter_change_feed_settings(
+            self._asker, FeedSettingsChange(tables_to_enable=validate_table_names((table, *tables))), timeout
+        )
+
+    async def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
+        """Stop recording the changes of some tables. See `Database.disable_changes`."""
+        await alter_change_feed_settings(
+            self._asker, FeedSettingsChange(tables_to_disable=validate_table_names((table, *tables))), timeout
+        )
+
+    async def set_change_retention(
+        self,
+        *,
+        keep_seconds: float | None = None,
+        keep_bytes: int | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Limit the age and the size of the change feed. See `Database.set_change_retention`."""
+        await alter_change_feed_settings(
+            self._asker, build_retention_change(keep_seconds, keep_bytes), timeout
+        )
+
+    async def create_vector_index(
+        self,
+        table: str,
+        column: str,
+        *,
+        dimensions: int | None = None,
+        metric: str | None = None,
+        rebuild: bool = False,
+        timeout: float | None = None,
+    ) -> VectorIndex:
+        """Create or update the vector index of a column. See `Database.create_vector_index`."""
+        return await vector_indexes.create_index(
+            self._asker, table, column, dimensions, metric, rebuild, timeout
+        )
+
+    async def drop_vector_index(self, table: str, column: str, *, timeout: float | None = None) -> bool:
+        """Drop the vector index of a column. See `Database.drop_vector_index`."""
+        return await vector_indexes.drop_index(self._asker, table, column, timeout)
+
+    async def vector_indexes(self, *, timeout: float | None = None) -> list[VectorIndex]:
+        """Return the database's vector indexes. See `Database.vector_indexes`."""
+        return await vector_indexes.list_indexes(self._asker, timeout)
+
+    async def _fetch_latest_bookmark(self, seconds: float) -> str:
+        """Return a bookmark that includes every write acknowledged so far."""
+        asked = await self._asker.run_query(Mode.RUN, (SqlStatement("SELECT 1"),), seconds)
+        return asked.answer.bookmark
+
+    async def close(self) -> None:
+        """Do nothing. See `Database.close`."""
+
+    async def info(self) -> DatabaseInfo:
+        """Return the database's id, its regions and the status of its actors. See `Database.info`."""
+        return await self._desk.fetch_database_info()
+
+    async def set_placement(self, placement: str) -> None:
+        """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
+        await self._desk.set_placement(PlacementMode.parse(placement))
+
+    async def set_limits(
+        self,
+        *,
+        max_bytes: int | EllipsisType | None = ...,
+        read_only: bool | EllipsisType = ...,
+        protected: bool | EllipsisType = ...,
+    ) -> DatabaseLimits:
+        """Limit the database's size, make it read-only, or protect it. See `Database.set_limits`."""
+        given = {"max_bytes": max_bytes, "read_only": read_only, "protected": protected}
+        changes = {name: value for name, value in given.items() if not isinstance(value, EllipsisType)}
+        check_limit_changes(changes)
+        return await self._desk.set_limits(changes)
+
+    async def usage(self, since: Moment | None = None, until: Moment | None = None) -> Usage:
+        """Return what the database has used, by hour, region and role. See `Database.usage`."""
+        return await self._desk.usage(*parse_period_us(since, until))
+
+    async def move(self, region: str) -> None:
+        """Move the primary, and regional followers, to another region. See `Database.move`."""
+        await self._desk.relocate(checked_region_name(str(region)), "")
+        await self._wait_for_move()
+
+    async def set_durability(self, durability: str) -> None:
+        """Choose `"region"` or `"multi-region"` for the followers. See `Database.set_durability`."""
+        check_setting("durability", durability)
+        await self._desk.relocate("", durability)
+        await self._wait_for_move()
+
+    async def _wait_for_move(self) -> None:
+        """Wait while the move advances. Each of the registry's steps has its own deadline."""
+        advanced_at, problem = boottime(), ""
+        while boottime() - advanced_at < limits.STALLED_MOVE_SECONDS:
+            try:
+                info = await self.info()
+            except Unavailable as error:
+                problem = error.summary
+            else:
+                if not info.moving_to:
+                    if info.warning:
+                        warnings.warn(info.warning, RuntimeWarning, stacklevel=3)
+                    return
+                problem = info.move_problem
+            advanced_at = advanced_at if problem else boottime()
+            await asyncio.sleep(limits.PROGRESS_POLL_SECONDS)
+        raise OutcomeUnknown(self.name, f"the move has not finished, and raylite keeps trying ({problem})")
+
+
+def admin_operations(database: AsyncDatabase) -> AdminOperations:
+    """Return a handle's administrative operations. Not part of the public API."""
+    return database._desk
+
+
+async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedQueryResponse:
+    """Run a SQL script as `AsyncDatabase.exec` does, but return the primary's whole response.
+
+    Not part of the public API.
+    """
+    return await database._asker.run_query(
+        Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),), timeout
+    )
+
+
+async def run_sql_file(
+    database: AsyncDatabase,
+    path: Path,
+    *,
+    progress: ProgressCallback | None = None,
+    timeout: float | None = None,
+) -> tuple[TimedQueryResponse, ImportCommittedReply]:
+    """Run a SQL file as `AsyncDatabase.import_file` does. Not part of the public API.
+
+    Return the statements' results as a query response, and the primary's report on the committed import.
+    """
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    found = await database._create_file_importer(progress, timeout).run_with_statement_results(path)
+    answer = Answer(
+        found.statement_results,
+        found.bookmark,
+        found.served_by,
+        found.primary_region,
+        primary=True,
+        wrote=True,
+    )
+    return TimedQueryResponse(answer, 1, 1000 * (clock() - began)), found
+
+
+def _ignore_progress(step: Step) -> None:
+    """Ignore a progress report."""
+
+
+class DatabaseInfo(msgspec.Struct, frozen=True):
+    """The placement and status of a database, returned by `Database.info`.
+
+    Attributes:
+        name: The database's name.
+        database_id: The database's unique id. A later database with the same name has a different id.
+        region: The region of the primary.
+        replicas: The regions that have a read replica.
+        actors: The status of the primary and then of each replica, as `ActorStatus` objects. An actor that did not
+            respond is omitted. The tuple is empty while the database hibernates.
+        fork: The origin of a fork, or None if the database is not a fork. The origin has the attributes `parent` (the
+            source database's name), `bookmark` and `time_us` (Unix time in microseconds).
+        asleep: Whether the database is hibernating. The next query wakes a hibernating database.
+        placement: The placement that was chosen for this database: `auto`, `dedicated` or `shared`.
+        host: The name of the host that runs the primary. It is `""` if the primary is a dedicated actor, and while the
+            database hibernates.
+        on_demand: The regions in `replicas` whose replica has not started. It starts at the first session read there.
+        durability: `multi-region`, or `region` if the followers run in the primary's region.
+        allowed_regions: The only regions that may store the database. The tuple is empty if any region may.
+        jurisdiction: The jurisdiction that contains the allowed regions and the cold storage, or `""`.
+        survives: What the followers' current nodes can survive, as a `Survival` object.
+        warning: A note that the database's regions have too few nodes, or `""`.
+        moving_to: The target region of an unfinished move or change of durability, or `""`.
+        move_step: What that move is doing.
+        move_problem: Why the last attempt of that move failed, or `""`.
+        limits: The limits that were set with `set_limits`, as a `DatabaseLimits` object.
+    """
+
+    name: str
+    database_id: str
+    region: str
+    replicas: tuple[str, ...]
+    actors: tuple[ActorStatus, ...]
+    fork: Fork | None = None
+    asleep: bool = False
+    placement: str = "auto"
+    host: str = ""
+    on_demand: tuple[str, ...] = ()
+    durability: str = "multi-region"
+    allowed_regions: tuple[str, ...] = ()
+    jurisdiction: str = ""
+    survives: Survival = Survival()
+    warning: str = ""
+    moving_to: str = ""
+    move_step: str = ""
+    move_problem: str = ""
+    limits: DatabaseLimits = DatabaseLimits()
+
+
+def build_database_info(
+    entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = (), where: LocationStatus | None = None
+) -> DatabaseInfo:
+    """Convert a database's catalogue entry to the `DatabaseInfo` that users see.
+
+    This function is not part of the public API.
+    """
+    host_actor = "" if entry.is_hibernating else entry.route.primary.host_actor
+    where = where or LocationStatus()
+    return DatabaseInfo(
+        entry.name, entry.database_id, entry.region, entry.replica_regions, actors, entry.fork_origin,
+        entry.is_hibernating,
+        entry.placement_mode, host_actor, entry.on_demand_regions, entry.durability, entry.allowed_regions,
+        where.jurisdiction, where.survives, where.warning, entry.moving_to, where.move_step, where.move_problem,
+        entry.limits.values,
+    )  # fmt: skip
+
+
+def expected_running_actor_names(info: DatabaseInfo) -> list[str]:
+    """Return the names of the primary and replicas that should be running. Not part of the public API."""
+    started = [replica_actor_name(info.name, one) for one in info.replicas if one not in info.on_demand]
+    return [] if info.asleep else [primary_actor_name(info.name), *started]
+
+
+class AdminOperations(Protocol):
+    """The administrative operations on one database."""
+
+    async def fetch_database_info(self) -> DatabaseInfo:
+        """Return where the database's primary and replicas run, and the status of each that responds."""
+        ...
+
+    async def set_placement(self, mode: PlacementMode) -> None:
+        """Set whether the database should run in dedicated actors or in shared host actors."""
+        ...
+
+    async def set_limits(self, changes: LimitChanges) -> DatabaseLimits:
+        """Change some of the database's limits, and return all of them."""
+        ...
+
+    async def usage(self, since_us: int | None, until_us: int | None) -> Usage:
+        """Return the database's usage between two Unix times in microseconds."""
+        ...
+
+    async def relocate(self, region: str, durability: str) -> None:
+        """Start to move the database to a region, or to change its durability. "" keeps either."""
+        ...
+
+    async def bookmark_at_time(self, time_us: int) -> str:
+        """Return the bookmark of the last write at or before a Unix time in microseconds."""
+        ...
+
+    async def restore(self, bookmark: str) -> Restored:
+        """Restore the database to its state at a bookmark."""
+        ...
+
+    async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
+        """Create a database from the state at a bookmark, or from the current state if the bookmark is empty."""
+        ...
+
+    async def verify(self) -> Verified:
+        """Compare the database with a copy that is rebuilt from cold storage."""
+        ...
+
+    async def span(self) -> TimeSpan:
+        """Return the range of history that is available for time travel."""
+        ...

@@ -1,0 +1,132 @@
+"""Parses a point in a database's history: a bookmark, a time as text, a Unix timestamp, or a datetime."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.errors import BookmarkError, ParameterError
+from raylite.runtime.platform.machine import wall_us
+
+Moment = str | int | float | datetime
+"""A point in a database's history: a bookmark, a time as text, a Unix timestamp, or a datetime.
+
+A time without a zone is UTC.
+"""
+
+MAX_CLOCK_SKEW_SECONDS: Final = 5.0
+"""How far a time may be ahead of this machine's clock and still count as the present."""
+_MIN_MILLISECOND_TIMESTAMP: Final = 10**12
+"""The smallest Unix timestamp that is read as milliseconds. In seconds, it would lie beyond the year 30,000."""
+_SECONDS_PER_UNIT: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
+_RELATIVE_TIME_PATTERN: Final = re.compile(
+    rf"(\d+(?:\.\d+)?) ?({'|'.join(_SECONDS_PER_UNIT)})s? ago", re.IGNORECASE
+)
+_UTC_SUFFIX_PATTERN: Final = re.compile(r" ?(UTC|GMT|Z)$", re.IGNORECASE)
+_DATE_FORMATS: Final = (
+    "%a %b %d %H:%M:%S %z %Y",
+    "%a %b %d %I:%M:%S %p %z %Y",
+    "%a %d %b %Y %H:%M:%S %z",
+    "%a %d %b %Y %I:%M:%S %p %z",
+    "%a %d %b %H:%M:%S %z %Y",
+    "%a, %d %b %Y %H:%M:%S %z",
+)
+"""The formats that `date` prints in English locales, and the format of `date -R` and HTTP."""
+
+
+def parse_bookmark_or_none(moment: Moment) -> str | None:
+    """Parse a user's point in time as a bookmark. Return None if it has another form, such as a timestamp."""
+    if isinstance(moment, str):
+        try:
+            return str(Bookmark.parse(moment.strip()))
+        except BookmarkError:
+            return None
+    return None
+
+
+def parse_time_us(moment: Moment) -> int:
+    """Convert a timestamp, datetime or time string to Unix microseconds. Raise `ParameterError` if it is not a time."""
+    given: Any = moment
+    try:
+        if isinstance(moment, str):
+            given = _parse_time_text(" ".join(moment.split()))
+        if isinstance(given, datetime):
+            seconds = (given if given.tzinfo else given.replace(tzinfo=UTC)).timestamp()
+        else:
+            seconds = (
+                given / 1000
+                if _MIN_MILLISECOND_TIMESTAMP <= given < 10 * _MIN_MILLISECOND_TIMESTAMP
+                else given
+            )
+        datetime.fromtimestamp(seconds, UTC)  # not every number is a time
+        return round(seconds * 1_000_000)
+    except (ValueError, OverflowError, TypeError, OSError):
+        raise ParameterError(
+            f"{moment!r} is neither a bookmark nor a valid time",
+            "Give a time in ISO 8601 format, such as 2026-01-31T12:00:00Z, in seconds since 1970, "
+            "or as in '10 minutes ago'. A time zone must be UTC or an offset such as +01:00.",
+        ) from None
+
+
+def _parse_time_text(text: str) -> float | datetime:
+    """Parse text as a Unix timestamp or as a date and time.
+
+    Raise `ValueError` for a zone such as CST, which has several meanings.
+    """
+    if text.replace(".", "", 1).isdecimal():
+        return float(text)
+    if ago := _RELATIVE_TIME_PATTERN.fullmatch(text):
+        return wall_us() / 1_000_000 - float(ago[1]) * _SECONDS_PER_UNIT[ago[2].lower()]
+    with suppress(ValueError):
+        return datetime.fromisoformat(_UTC_SUFFIX_PATTERN.sub("", text))
+    with_offset = re.sub(r"\b(UTC|GMT)\b(?![+-])", "+0000", text)
+    for layout in _DATE_FORMATS:
+        with suppress(ValueError):
+            return datetime.strptime(with_offset, layout)
+    raise ValueError(text)
+
+
+def parse_past_time_us(moment: Moment) -> int:
+    """Convert a timestamp, datetime or time string to Unix microseconds.
+
+    Raise `ParameterError` if it is not a time, or is in the future.
+    """
+    time, now = parse_time_us(moment), wall_us()
+    if time > now + MAX_CLOCK_SKEW_SECONDS * 1_000_000:
+        raise ParameterError(
+            f"the requested time {format_time_us(time)} is in the future: this "
+            f"machine's clock reads {format_time_us(now)}",
+            "A time without a zone is read as UTC, and a number as seconds since 1970. "
+            "To give a local time, add its UTC offset, as in 2026-01-31T12:00:00+01:00.",
+        )
+    return time
+
+
+def parse_period_us(since: Moment | None, until: Moment | None) -> tuple[int | None, int | None]:
+    """Convert the optional ends of a period to Unix microseconds. Raise `ParameterError` unless they are in order."""
+
+    def parse(moment: Moment) -> int:
+        try:
+            return parse_time_us(moment)
+        except ParameterError as error:
+            raise ParameterError(f"{moment!r} is not a valid time", error.advice) from None
+
+    start, end = (None if one is None else parse(one) for one in (since, until))
+    if start is not None and end is not None and start > end:
+        raise ParameterError(
+            f"the period ends at {format_time_us(end)}, before its start at {format_time_us(start)}"
+        )
+    return start, end
+
+
+def describe_point_in_time(moment: Moment) -> str:
+    """Format a point in a database's history for display, as a bookmark or as a time in UTC."""
+    return parse_bookmark_or_none(moment) or format_time_us(parse_time_us(moment))
+
+
+def format_time_us(time_us: int) -> str:
+    """Return a time in ISO 8601 format, in UTC."""
+    return datetime.fromtimestamp(time_us / 1_000_000, UTC).isoformat(timespec="milliseconds")

@@ -1,0 +1,1 @@
+"""The status, load and query insights that the command line and the web UI show."""

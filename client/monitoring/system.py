@@ -1,0 +1,160 @@
+"""Fetches the status and the running queries of all actors of a system on Ray."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable
+from operator import attrgetter
+
+import msgspec
+
+from raylite.actors.cluster import gateways, head_status, nodes, ray_calls, restart_history, system
+from raylite.actors.cluster.head import run_head_request
+from raylite.actors.cluster.nodes import ActorLocation
+from raylite.actors.host.host import Host
+from raylite.actors.registry.registry import Registry
+from raylite.actors.service.service import ActorService
+from raylite.client.admin import fetch_actor_statuses
+from raylite.policies.placement.node_report import NodeReport
+from raylite.protocol import limits
+from raylite.protocol.config import non_default_settings
+from raylite.protocol.errors import QueryNotFound
+from raylite.protocol.head import HeadStatus
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
+from raylite.protocol.restarts import Restart
+from raylite.protocol.status import ActorStatus, DrainStatus, QueryInFlight, Survival
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.runtime.ports.rpc import make_actor_proxy
+
+
+class SystemStatus(msgspec.Struct, frozen=True):
+    """The status of a raylite system and of all its actors.
+
+    Attributes:
+        missing: The actors that did not respond.
+        tolerated_nodes: How many arbitrary nodes can be lost without losing a quorum.
+        asleep: The number of hibernating databases.
+        homes: The location of each actor, by name.
+        crowded: Whether some database's followers share a node although less used nodes are available.
+        settings: The settings that differ from their defaults.
+        hosted: The number of awake databases whose primaries run in shared host actors.
+        guests: The hosted primaries and replicas that `fetch_status_with_busiest_databases` sampled, by
+            host actor.
+        starting: The replicas among `missing` whose process has not started.
+        drains: The status of each node that raylite is moving its actors off.
+        head: The status of Ray's head node, or None without Ray. It does not affect `is_healthy`.
+        restarts: The recent restarts of actors, newest first. They do not affect `is_healthy`.
+        durability: What a new database would survive with each choice of durability.
+    """
+
+    actors: tuple[ActorStatus, ...]
+    missing: tuple[str, ...]
+    tolerated_nodes: int
+    asleep: int = 0
+    homes: dict[str, ActorLocation] = {}
+    crowded: bool = False
+    settings: dict[str, float | str] = {}
+    hosted: int = 0
+    guests: dict[str, list[ActorStatus]] = {}
+    starting: tuple[str, ...] = ()
+    drains: tuple[DrainStatus, ...] = ()
+    nodes: NodeReport = NodeReport()
+    head: HeadStatus | None = None
+    restarts: tuple[Restart, ...] = ()
+    durability: dict[str, Survival] = {}
+
+    @property
+    def databases(self) -> int:
+        """The total number of databases, including those that are hibernating."""
+        names = (*self.missing, *(one.actor for one in self.actors))
+        return sum(name.startswith("primary:") for name in names) + self.hosted + self.asleep
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether every actor responded and none reported a problem."""
+        return not self.missing and not any(one.problems for one in self.actors)
+
+
+def unstarted_replicas(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]:
+    """Return the replicas among the `missing` actors that have no process, and so are not in `homes`."""
+    return tuple(actor for actor in missing if actor.startswith("replica:") and actor not in homes)
+
+
+async def fetch_running_queries() -> list[QueryInFlight]:
+    """Return the running queries of all primaries and replicas, longest-running first. Each is listed once."""
+    overview = await make_actor_proxy(
+        Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
+    ).overview()
+    copies = [
+        one for one in overview.actors if is_primary_or_replica(one) or one.startswith(HOST_ACTOR_NAME_PREFIX)
+    ]
+    asked = [
+        make_actor_proxy(
+            ActorService, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS
+        ).list_running_queries()
+        for one in copies
+    ]
+    answers = await asyncio.gather(*asked, return_exceptions=True)
+    found = [one for answer in answers if not isinstance(answer, BaseException) for one in answer]
+    # A forwarded query is listed twice. Keep the entry of the actor that runs it, which is the younger one.
+    runs = {one.query_id or id(one): one for one in sorted(found, key=attrgetter("seconds"), reverse=True)}
+    return [*runs.values()]
+
+
+async def cancel_query(number: int) -> QueryInFlight:
+    """Cancel a query and return its description. Raise `QueryNotFound` if it is not running."""
+    for one in await fetch_running_queries():
+        if one.query_id == number:
+            await make_actor_proxy(ActorService, ray_calls.call, one.actor).cancel_query(number)
+            return one
+    raise QueryNotFound(f"{number:x}")
+
+
+async def fetch_system_status() -> SystemStatus:
+    """Return the status of the system and of all its actors."""
+    overview = await make_actor_proxy(
+        Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
+    ).overview()
+    actors = (*overview.actors, *await gateways.list_gateway_names())
+    statuses = await fetch_actor_statuses(actors, ray_calls.call)
+    answered = {one.actor for one in statuses}
+    missing = tuple(one for one in actors if one not in answered)
+    homes = await run_head_request(nodes.actor_locations)
+    running = await run_head_request(system.running_system_settings)
+    on_ray = nodes.is_connected()
+    changed = non_default_settings(running.config) if running else {}
+    return SystemStatus(
+        statuses,
+        missing,
+        overview.tolerated_node_losses,
+        overview.hibernating_database_count,
+        homes,
+        overview.followers_share_nodes,
+        changed,
+        overview.hosted_database_count,
+        nodes=await run_head_request(nodes.report_nodes_in_use) if on_ray else NodeReport(),
+        starting=unstarted_replicas(missing, homes),
+        drains=overview.drains,
+        durability=overview.survival_by_durability,
+        head=await run_head_request(head_status.read_head_status) if on_ray else None,
+        restarts=await run_head_request(restart_history.read_recent_restarts) if on_ray else (),
+    )
+
+
+async def fetch_status_with_busiest_databases(pattern: str, names: tuple[str, ...]) -> SystemStatus:
+    """Return the system's status, including the busiest databases in shared host actors.
+
+    A host reports only its busiest guests whose database matches the GLOB `pattern`, and those of the databases in
+    `names`.
+    """
+    found = await fetch_system_status()
+    hosts = [one.actor for one in found.actors if one.role == "host"]
+    asked = [
+        make_actor_proxy(
+            Host, ray_calls.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS
+        ).busiest_guest_statuses(pattern, names)
+        for one in hosts
+    ]
+    answers = zip(hosts, await asyncio.gather(*asked, return_exceptions=True), strict=True)
+    guests = {host: answer for host, answer in answers if not isinstance(answer, BaseException)}
+    return msgspec.structs.replace(found, guests=guests)

@@ -1,0 +1,50 @@
+"""Makes a primary accept its own log as authoritative, after it has reported lost data or a cloned system."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from raylite.protocol import limits
+from raylite.protocol.errors import NotPrimary, Unavailable, Unreachable
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, primary_actor_name
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.actors import PrimaryMethods, RegistryMethods
+from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
+
+
+async def resolve_log_conflicts(call: ActorMethodCaller, name: str, *, take_cold_storage: bool) -> list[str]:
+    """Make a primary treat its own log as authoritative where its followers or cold storage disagree with it.
+
+    Return a message for each action taken. After an error it is safe to call again.
+
+    Args:
+        call: Calls a method of a named actor, like `ray_calls.call`.
+        name: The database, or `_registry` for the catalogue.
+        take_cold_storage: Supersede a conflicting history in cold storage, instead of only reporting it.
+    """
+    actor = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE_NAME else primary_actor_name(name)
+    registry, primary = (
+        make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME),
+        make_actor_proxy(PrimaryMethods, call, actor, limits.RECOVERY_TIMEOUT_SECONDS),
+    )
+    if actor != REGISTRY_ACTOR_NAME:
+        await registry.wake(name)
+    followers: tuple[str, ...] = ()
+    with suppress(Unavailable):  # the catalogue itself may be the database that cannot open
+        overview = await registry.overview()
+        followers = tuple(one for one in overview.actors if one.startswith("follower:"))
+
+    async def retried(request: Callable[[], Awaitable[list[str]]]) -> list[str]:
+        deadline = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
+        while True:
+            try:
+                return await request()
+            except (NotPrimary, Unreachable):  # the primary may be restarting
+                if boottime() >= deadline:
+                    raise
+                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+
+    done = await retried(lambda: primary.resolve_follower_conflicts(followers))
+    return [*done, *await retried(lambda: primary.resolve_cold_storage_conflict(take_cold_storage))]

@@ -1,0 +1,1 @@
+"""Reads and writes whole databases, as SQL dumps or SQLite files."""

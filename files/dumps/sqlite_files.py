@@ -1,0 +1,121 @@
+"""Prepares SQLite files for import and export.
+
+An import copies the user's database into a file whose pages the primary can use unchanged. An export removes the change
+feed from the exported file, and replaces its vector indexes with their definitions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from raylite.actors.features.feed.store import drop_change_feed_tables
+from raylite.actors.features.files.functions import register_functions_used_in_schemas
+from raylite.actors.features.files.sqlite_file import CORRUPT_FILE_ADVICE
+from raylite.actors.features.vectors.files import replace_indexes_with_rebuild_requests
+from raylite.actors.sqlite.apsw_types import cast_to_typed_connection
+from raylite.actors.sqlite.errors import translate_error
+from raylite.actors.sqlite.snapshot import Snapshot
+from raylite.actors.storage.wal_format import PAGE_SIZE
+from raylite.files.local_files import temporary_path_beside
+from raylite.protocol.errors import Corrupt, Interrupted, ParameterError, StatementError
+from raylite.runtime.platform.stop import CancellationToken
+from raylite.runtime.platform.transfer_files import translate_temp_file_os_errors
+
+_VM_STEPS_PER_PROGRESS_CALLBACK: Final = 100_000
+_PAGE_SIZE_HEADER_SLICE: Final = slice(16, 18)
+_RESERVED_BYTES_HEADER_SLICE: Final = slice(20, 21)
+
+
+def copy_database_for_import(path: Path, name: str, target: Path, stop: CancellationToken) -> None:
+    """Copy a consistent snapshot of a SQLite file, including the commits in its WAL. Blocks.
+
+    Other programs may use the database meanwhile.
+
+    Raises:
+        ParameterError: The database is corrupt, or has an unfinished transaction.
+    """
+    with translate_temp_file_os_errors(path), path.open("rb") as file:
+        header = file.read(_RESERVED_BYTES_HEADER_SLICE.stop)
+    try:
+        if (
+            int.from_bytes(header[_PAGE_SIZE_HEADER_SLICE]) == PAGE_SIZE
+            and header[_RESERVED_BYTES_HEADER_SLICE] == b"\0"
+        ):
+            Snapshot(path).copy_to_file_and_close(target, lambda _: stop.raise_if_cancelled_or_expired())
+        else:
+            _vacuum_into_raylite_page_format(path, target, stop)
+    except Corrupt as error:
+        raise ParameterError(
+            f"the SQLite file {name} is corrupt: {error.reason}", CORRUPT_FILE_ADVICE
+        ) from error
+    except StatementError as error:
+        if error.code != apsw.SQLITE_READONLY_ROLLBACK:
+            raise
+        raise ParameterError(
+            f"the SQLite file {name} has an unfinished transaction in {path.name}-journal",
+            "Let SQLite roll it back with `sqlite3 FILE 'PRAGMA quick_check'`, then import the file again. "
+            "Do not delete the journal.",
+        ) from error
+
+
+def drop_change_feed(path: Path) -> None:
+    """Remove the change feed (raylite's log of row changes) from an exported SQLite file. Blocks.
+
+    The feed would reveal deleted rows. An SQL dump omits it too.
+    """
+    try:
+        with contextlib.closing(apsw.Connection(str(path))) as connection:
+            connection.pragma("journal_mode", "OFF")
+            drop_change_feed_tables(cast_to_typed_connection(connection))
+    except apsw.Error as error:
+        raise translate_error(error, str(path)) from error
+
+
+def replace_vector_indexes_with_definitions(path: Path, stop: CancellationToken) -> None:
+    """Replace the vector indexes of an exported file with their definitions, so that any SQLite can use it. Blocks."""
+    opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+    connection = cast_to_typed_connection(opened)
+    try:
+        connection.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
+        register_functions_used_in_schemas(opened)
+        if replace_indexes_with_rebuild_requests(connection):
+            # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
+            with temporary_path_beside(path) as compact:
+                connection.execute("VACUUM INTO ?", (str(compact.absolute()),))
+                connection.close()
+                with translate_temp_file_os_errors(path):
+                    compact.replace(path)
+    except apsw.InterruptError as error:
+        raise Interrupted("the export") from error
+    except apsw.Error as error:
+        raise translate_error(error, str(path)) from error
+    finally:
+        connection.close(True)
+
+
+def _vacuum_into_raylite_page_format(path: Path, target: Path, stop: CancellationToken) -> None:
+    """Copy a database to `target` with VACUUM INTO, using raylite's page size and no reserved page bytes."""
+    try:
+        source = apsw.Connection(
+            str(path.absolute()), flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI
+        )
+    except apsw.Error as error:
+        raise translate_error(error, str(path)) from error
+    try:
+        source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+        source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
+        source.set_progress_handler(lambda: stop.is_cancelled_or_expired, _VM_STEPS_PER_PROGRESS_CALLBACK)
+        view = cast_to_typed_connection(source)
+        register_functions_used_in_schemas(source)
+        view.execute(f"PRAGMA page_size={PAGE_SIZE}")
+        view.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))
+    except apsw.InterruptError as error:
+        raise Interrupted("the import") from error
+    except apsw.Error as error:
+        raise translate_error(error, str(path)) from error
+    finally:
+        source.close(True)

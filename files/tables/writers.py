@@ -1,0 +1,154 @@
+"""Write rows as CSV, TSV, JSON, JSON Lines or Parquet. Everything here blocks."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, BinaryIO, Final, Protocol
+
+import msgspec
+
+from raylite.files.tables.batches import HEX_BLOB_PREFIX, ColumnValues, ValueKinds
+from raylite.files.tables.options import quote_for_message
+from raylite.protocol.errors import ParameterError
+from raylite.protocol.features.table_load import CHUNK_LENGTH_FIELD_BYTES, ColumnType
+from raylite.protocol.query import Value
+
+Rows = Sequence[Sequence[Value]]
+
+NEEDS_QUOTES_PATTERN: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
+"""Matches a CSV field that needs quotes, such as one with any delimiter that a reader might detect."""
+_SPREADSHEET_FORMULA_PATTERN: Final = re.compile(r"\s*[=+\-@＝＋－＠]|[\t\r\n]")
+_ROW_GROUP_BYTES: Final = 16 << 20
+
+
+class TableWriter(Protocol):
+    """Writes one table to a file."""
+
+    def write(self, rows: Rows) -> None:
+        """Write the next rows."""
+        ...
+
+    def finish(self, check: Callable[[], None]) -> None:
+        """Complete the file after the last row. `check` is polled during long work, and may raise to stop it."""
+        ...
+
+
+class CsvWriter:
+    """Writes a table as CSV or TSV. NULL becomes an empty field, and empty text becomes `""`."""
+
+    def __init__(self, file: BinaryIO, columns: Sequence[str], delimiter: str, escape_formulas: bool) -> None:
+        self._file, self._delimiter, self._escape_formulas = file, delimiter, escape_formulas
+        self.write([columns])
+
+    def write(self, rows: Rows) -> None:
+        """Write one line for each row."""
+        lines = [self._delimiter.join(map(self._format_field, row)) for row in rows]
+        # Readers skip a row in which every field is empty.
+        text = "".join([f"{line}\n" if line.strip(self._delimiter) else f'""{line}\n' for line in lines])
+        self._file.write(text.encode())
+
+    def finish(self, check: Callable[[], None]) -> None:
+        """Do nothing, because a CSV file has no trailer."""
+
+    def _format_field(self, value: Value) -> str:
+        if isinstance(value, str):
+            if self._escape_formulas and _SPREADSHEET_FORMULA_PATTERN.match(value):
+                value = f"'{value}"
+            return '"' + value.replace('"', '""') + '"' if NEEDS_QUOTES_PATTERN.search(value) else value
+        if isinstance(value, bytes):
+            return HEX_BLOB_PREFIX + value.hex()
+        return "" if value is None else repr(value)
+
+
+class JsonWriter:
+    """Writes a table as a JSON array with one object for each row, or as JSON Lines if `as_lines` is set."""
+
+    def __init__(self, file: BinaryIO, columns: Sequence[str], *, as_lines: bool) -> None:
+        self._file, self._column_names, self._is_json_lines = file, columns, as_lines
+        self._has_written_rows = False
+
+    def write(self, rows: Rows) -> None:
+        """Write one JSON object for each row."""
+        objects = [dict(zip(self._column_names, map(_to_json_value, row), strict=True)) for row in rows]
+        if self._is_json_lines:
+            self._file.write(msgspec.json.Encoder().encode_lines(objects))
+        elif objects:
+            self._file.write(b",\n" if self._has_written_rows else b"[\n")
+            self._file.write(b",\n".join(map(msgspec.json.encode, objects)))
+            self._has_written_rows = True
+
+    def finish(self, check: Callable[[], None]) -> None:
+        """Write the end of the JSON array, if the file is one."""
+        if not self._is_json_lines:
+            self._file.write(b"\n]\n" if self._has_written_rows else b"[]\n")
+
+
+def _to_json_value(value: Value) -> object:
+    if isinstance(value, bytes):
+        return HEX_BLOB_PREFIX + value.hex()
+    if isinstance(value, float) and math.isinf(value):
+        return msgspec.Raw(b"9e999" if value > 0 else b"-9e999")  # as SQLite's JSON functions write it
+    return value
+
+
+class ParquetWriter:
+    """Writes a table as Parquet.
+
+    A Parquet column has one type, but the types in a SQLite column are known only after its last row.
+    The rows are therefore kept in the temporary file `spool` until `finish`.
+
+    `columns` has the type to use for each column that turns out to hold only NULL.
+    """
+
+    def __init__(self, file: BinaryIO, columns: dict[str, ColumnType], spool: BinaryIO) -> None:
+        self._file, self._declared_types_by_column, self._buffered_rows_temp_file = file, columns, spool
+        self._value_kinds_by_column = dict.fromkeys(columns, ValueKinds.NONE)
+
+    def write(self, rows: Rows) -> None:
+        """Append rows to the spool file, and record the types of their values."""
+        if not rows:
+            return
+        columns = list(zip(*rows, strict=True))
+        for name, values in zip(self._declared_types_by_column, columns, strict=True):
+            kinds = self._value_kinds_by_column[name] = (
+                self._value_kinds_by_column[name] | ColumnValues.from_values(values).value_kinds
+            )
+            if kinds and kinds.column_type is ColumnType.ANY:
+                found = [f"{one.name}".replace("LARGE_INTEGER", "INTEGER beyond 2^53") for one in kinds]
+                raise ParameterError(
+                    f"column {quote_for_message(name)} has values of several types ({', '.join(found)}), "
+                    "but a Parquet column has one type",
+                    "Export a view that uses CAST, or export as CSV or JSON.",
+                )
+        encoded = msgspec.msgpack.encode(columns)
+        self._buffered_rows_temp_file.writelines((len(encoded).to_bytes(CHUNK_LENGTH_FIELD_BYTES), encoded))
+
+    def finish(self, check: Callable[[], None]) -> None:
+        """Choose each column's type, and write the spooled rows as Parquet."""
+        import pyarrow as pa  # noqa: PLC0415 - the other formats work without the extra
+        import pyarrow.parquet  # noqa: PLC0415
+
+        types: dict[ColumnType, Any] = {
+            ColumnType.INTEGER: pa.int64(), ColumnType.REAL: pa.float64(), ColumnType.BLOB: pa.binary(),
+        }  # fmt: skip
+        chosen = {
+            name: self._value_kinds_by_column[name].column_type or declared
+            for name, declared in self._declared_types_by_column.items()
+        }
+        schema = pa.schema([(name, types.get(kind, pa.string())) for name, kind in chosen.items()])
+        end = self._buffered_rows_temp_file.tell()
+        self._buffered_rows_temp_file.seek(0)
+        with pyarrow.parquet.ParquetWriter(self._file, schema) as writer:
+            while self._buffered_rows_temp_file.tell() < end:
+                group, group_end = [], min(end, self._buffered_rows_temp_file.tell() + _ROW_GROUP_BYTES)
+                while self._buffered_rows_temp_file.tell() < group_end:
+                    check()
+                    length = int.from_bytes(self._buffered_rows_temp_file.read(CHUNK_LENGTH_FIELD_BYTES))
+                    group.append(
+                        pa.record_batch(
+                            msgspec.msgpack.decode(self._buffered_rows_temp_file.read(length)), schema=schema
+                        )
+                    )
+                writer.write_table(pa.Table.from_batches(group))

@@ -1,0 +1,349 @@
+"""Read one sheet of an Excel workbook as batches. Its header is found as in a CSV file, but its cells have types."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import itertools
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from openpyxl.utils import get_column_letter
+from openpyxl.utils.datetime import WINDOWS_EPOCH, from_excel
+
+from raylite.files.tables import csv_header, csv_layout
+from raylite.files.tables.batches import (
+    INT64_RANGE,
+    MAX_INTEGER_EXACT_AS_REAL,
+    ColumnBatch,
+    ColumnValues,
+)
+from raylite.files.tables.csv_layout import CsvLayout
+from raylite.files.tables.notes import non_iso_date_warning
+from raylite.files.tables.options import TableLoadOptions, TargetColumnType, quote_for_message
+from raylite.files.tables.target import (
+    TargetTable,
+    check_column_count,
+    check_column_names,
+    format_name_list,
+)
+from raylite.files.tables.xlsx_cells import Cell, Sheet, Workbook, open_workbook
+from raylite.files.tables.xlsx_number_formats import NumberFormatKind, section_for_number
+from raylite.protocol import limits
+from raylite.protocol.errors import ParameterError
+from raylite.protocol.query import Value
+
+_HEADER_DETECTION_ROWS: Final = 200
+_MAX_SAMPLED_CELL_CHARACTERS: Final = 200
+_EXCEL_1900_LEAP_DAY_SERIAL: Final = 60
+"""Excel's serial number for 29 February 1900, a day that exists only in Excel."""
+_NUMERIC_TEXT_PATTERN: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
+_TSV_SEPARATORS_TO_SPACES: Final = str.maketrans("\t\r\n\0", "    ")
+_NUMERIC_COLUMN_TYPES: Final = (
+    TargetColumnType.INTEGER,
+    TargetColumnType.REAL,
+    TargetColumnType.NUMERIC,
+    TargetColumnType.BOOLEAN,
+)
+
+
+class XlsxSource:
+    """Reads one sheet of an Excel workbook as batches of rows.
+
+    `name` is the file's name in messages. Warnings for the user about changed values and assumptions
+    are appended to `notes`.
+    """
+
+    _workbook: Workbook
+
+    def __init__(
+        self, path: Path, name: str, target: TargetTable, options: TableLoadOptions, notes: list[str]
+    ) -> None:
+        self._path, self._file_name, self._target_table, self._load_options, self._warnings_for_user = (
+            path,
+            name,
+            target,
+            options,
+            notes,
+        )
+        self._warned_column_problems: set[tuple[str, str]] = set()
+
+    def read_batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
+        """Yield the sheet's rows as batches.
+
+        The progress callback `advance` receives the fraction that was read, and may raise to stop the load.
+        """
+        with open_workbook(self._path, self._file_name, advance) as self._workbook:
+            sheet = self._choose_sheet()
+            with contextlib.closing(self._workbook.rows(sheet)) as all_rows:
+                rows = (one for one in all_rows if one[0].row > (self._load_options.skip_lines or 0))
+                sample = list(itertools.islice(rows, _HEADER_DETECTION_ROWS))
+                names, top = self._detect_columns(sample, sheet)
+                body = itertools.chain((one for one in sample if one[0].row >= top), rows)
+                yield from self._rows_to_batches(body, names)
+        self._warn_about_merged_and_hidden_cells(sheet, names, top)
+
+    def _choose_sheet(self) -> Sheet:
+        sheets, chosen = self._workbook.sheets, self._load_options.sheet
+        advice = "Name one with `sheet=` or `--sheet`."
+        if chosen is not None:
+            if found := [one for one in sheets if one.name.casefold() == chosen.casefold()]:
+                return found[0]
+            names = format_name_list([one.name for one in sheets])
+            raise ParameterError(
+                f"{self._file_name} has no sheet {quote_for_message(chosen)}; its sheets are {names}", advice
+            )
+        filled = [one for one in sheets if len(sheets) == 1 or self._sheet_has_data(one)]
+        visible = [one for one in filled if not one.is_hidden] or filled
+        if not visible:
+            raise ParameterError(
+                f"there is nothing to load, because {self._file_name} has no sheet with data"
+            )
+        if len(visible) > 1:
+            names = format_name_list([one.name for one in visible])
+            raise ParameterError(f"{self._file_name} has several sheets with data: {names}", advice)
+        if hidden := [one.name for one in filled if one is not visible[0]]:
+            self._warnings_for_user.append(
+                f"Sheet {quote_for_message(visible[0].name)} was loaded, but not the hidden {format_name_list(hidden)}."
+            )
+        return visible[0]
+
+    def _sheet_has_data(self, sheet: Sheet) -> bool:
+        with contextlib.closing(self._workbook.rows(sheet)) as rows:
+            try:
+                return any(rows)
+            except ParameterError:  # it is reported if this sheet is loaded
+                return True
+
+    def _detect_columns(self, sample: Sequence[Sequence[Cell]], sheet: Sheet) -> tuple[dict[int, str], int]:
+        """Find the table's header in `sample`, the first rows of the sheet.
+
+        Return the column names by sheet column number, and the number of the first data row.
+        """
+        options = msgspec.structs.replace(self._load_options, delimiter="\t", quotes=False)
+        texts = {
+            row[0].row: {one.column: self._cell_text_for_header_detection(one) for one in row}
+            for row in sample
+        }
+        texts = {number: row for number, row in texts.items() if any(map(str.strip, row.values()))}
+        if not texts:
+            raise ParameterError(
+                f"there is nothing to load, because sheet {quote_for_message(sheet.name)} has no header or rows"
+            )
+        top = _detect_header_and_columns(texts, options, self._target_table).preamble_line_count + 1
+        if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
+            self._warnings_for_user.append(
+                f"The table starts in row {top}. The text above it was skipped: {quote_for_message(title)}."
+            )
+        # Without its title, the table may start further to the right.
+        table = {number: row for number, row in texts.items() if number >= top}
+        layout = _detect_header_and_columns(
+            table, msgspec.structs.replace(options, skip_lines=0), self._target_table
+        )
+        numbers = _used_column_numbers(table)
+        if options.header:
+            header = [table[top].get(one, "") for one in numbers]
+            if options.skip_lines is None and not self._target_table.column(header[0].strip()):
+                self._warnings_for_user += csv_header.check_header_is_not_data(layout, self._file_name)
+            names = csv_header.column_names_from_header(header, self._target_table, self._warnings_for_user)
+        else:
+            known = sum(not one.is_generated for one in self._target_table.columns.values())
+            if known >= numbers.stop - 1:  # a sheet does not store the empty cells at the ends of its rows
+                numbers = range(1, known + 1) if known != len(numbers) else numbers
+            names = csv_header.names_for_headerless_file(len(numbers), self._target_table, self._file_name)
+        check_column_names(names)
+        return dict(zip(numbers, names, strict=True)), top + options.header
+
+    def _cell_text_for_header_detection(self, cell: Cell) -> str:
+        """Return a cell's value as text for header detection, with dates in ISO 8601 and codes as displayed."""
+        value = cell.value
+        if type(value) in (int, float):
+            section = section_for_number(cell.number_format or "", value)
+            if section.kind in (NumberFormatKind.DATE, NumberFormatKind.TIME):
+                value = self._serial_date_to_iso(value, section.kind) or value
+            elif section.kind is NumberFormatKind.CODE and isinstance(value, int) and value >= 0:
+                value = section.display(value)
+        return str(value)
+
+    def _rows_to_batches(
+        self, rows: Iterable[Sequence[Cell]], names: dict[int, str]
+    ) -> Iterator[ColumnBatch]:
+        wanted = {
+            number: self._target_table.target_type_for_column(name, self._load_options)
+            for number, name in names.items()
+        }
+        block, size, last = list[dict[int, Value]](), 0, dict[int, Value]()
+        for row in rows:
+            if outside := [one for one in row if one.column not in names and str(one.value).strip()]:
+                raise ParameterError(
+                    f"cell {outside[0].a1_reference} of {self._file_name} "
+                    f"has {quote_for_message(str(outside[0].value))}, "
+                    "but is outside the table's columns",
+                    "Give its column a name in the header, or clear the cell.",
+                )
+            cells = [one for one in row if one.column in names]
+            if not any(str(one.value).strip() for one in cells):
+                continue
+            last = {
+                one.column: self._cell_to_sqlite_value(one, names[one.column], wanted[one.column])
+                for one in cells
+            }
+            block.append(last)
+            size += sum(len(one) for one in last.values() if type(one) is str)
+            if (
+                size >= limits.TABLE_LOAD_CHUNK_BYTES
+                or len(block) * len(names) >= limits.MAX_VALUES_PER_TABLE_LOAD_CHUNK
+            ):
+                yield _rows_to_column_batch(block, names)
+                block, size = [], 0
+        yield _rows_to_column_batch(block, names)
+        self._warnings_for_user += csv_header.warnings_about_totals_row(
+            [str(last.get(one, "")) for one in names]
+        )
+
+    def _cell_to_sqlite_value(self, cell: Cell, name: str, wanted: TargetColumnType | None) -> Value:
+        value = cell.value
+        if cell.is_formula and self._workbook.needs_recalculation:
+            self._warn_once_about_column(
+                cell, name, "has formulas whose saved results may be outdated or placeholders"
+            )
+        if cell.is_error:
+            self._warn_once_about_column(cell, name, "has NULL in place of errors", value)
+            return None
+        if isinstance(value, str):
+            if (name, "date") not in self._warned_column_problems and (
+                note := non_iso_date_warning(name, value)
+            ):
+                self._warned_column_problems.add((name, "date"))
+                self._warnings_for_user.append(note)
+            if wanted is None and _NUMERIC_TEXT_PATTERN.fullmatch(value):
+                self._warn_once_about_column(
+                    cell, name, "has text that looks like a number, which stays text", value
+                )
+            return value
+        if isinstance(value, bool):
+            return str(value).upper() if wanted is TargetColumnType.TEXT else int(value)
+        if isinstance(value, dt.timedelta):
+            self._warn_once_about_column(cell, name, "has durations, which were stored in seconds")
+            return value.total_seconds()
+        if isinstance(value, dt.date | dt.time):
+            return _format_iso_date_or_time(value, section_for_number(cell.number_format or "", 1).kind)
+        return self._convert_numeric_cell(cell, name, wanted)
+
+    def _convert_numeric_cell(self, cell: Cell, name: str, wanted: TargetColumnType | None) -> Value:
+        """Return a numeric cell as a number, or as the date, time or text that its format displays."""
+        value: float = cell.value
+        if cell.number_format is None:
+            self._warn_once_about_column(
+                cell, name, "has numbers whose format is missing from the file, so they may be dates", value
+            )
+        section = section_for_number(cell.number_format or "", value)
+        form = section.kind
+        if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_INTEGER_EXACT_AS_REAL:
+            value = int(value)
+        if isinstance(value, int) and value not in INT64_RANGE:
+            self._warn_once_about_column(cell, name, "has integers beyond 64 bits, which were read as text")
+            return str(value)
+        if form is NumberFormatKind.DURATION:
+            self._warn_once_about_column(cell, name, "has durations, which were stored in seconds")
+            return round(value * 86_400.0, 3)
+        if form in (NumberFormatKind.DATE, NumberFormatKind.TIME):
+            if (text := self._serial_date_to_iso(value, form)) is not None:
+                return text
+            self._warn_once_about_column(
+                cell, name, "has numbers in a date's format that are no dates, and stay numbers", value
+            )
+        elif form is NumberFormatKind.PERCENT:
+            self._warn_once_about_column(cell, name, "has percentages, which were stored as fractions", value)
+        elif form in (NumberFormatKind.CODE, NumberFormatKind.PADDED_NUMBER):
+            is_code = form is NumberFormatKind.CODE and isinstance(value, int) and value >= 0
+            if is_code and wanted not in _NUMERIC_COLUMN_TYPES:
+                text = section.display(int(value))
+                self._warn_once_about_column(
+                    cell, name, "has numbers in a format with leading zeros, which were stored as text", text
+                )
+                return text
+            if math.isfinite(value) and section.shows_leading_zeros(value):
+                self._warn_once_about_column(
+                    cell,
+                    name,
+                    "has numbers that were stored without the leading zeros of their format",
+                    value,
+                )
+        return value
+
+    def _serial_date_to_iso(self, number: float, form: NumberFormatKind) -> str | None:
+        """Convert an Excel serial date to ISO 8601 text. Return None if the number is not a valid date or time."""
+        epoch = self._workbook.serial_date_epoch
+        if number < 0 or (number // 1 == _EXCEL_1900_LEAP_DAY_SERIAL and epoch == WINDOWS_EPOCH):
+            return None
+        try:
+            moment: Any = from_excel(number, epoch)
+        except (OverflowError, ValueError):
+            return None
+        if isinstance(moment, dt.time) and form is NumberFormatKind.DATE:
+            return (
+                None
+                if epoch == WINDOWS_EPOCH
+                else _format_iso_date_or_time(dt.datetime.combine(epoch, moment), form)
+            )
+        return _format_iso_date_or_time(moment, form)
+
+    def _warn_once_about_column(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
+        if (name, text) not in self._warned_column_problems:
+            self._warned_column_problems.add((name, text))
+            value = "" if example is None else f"{quote_for_message(str(example))} in "
+            self._warnings_for_user.append(
+                f"Column {quote_for_message(name)} {text}, such as {value}cell {cell.a1_reference}."
+            )
+
+    def _warn_about_merged_and_hidden_cells(self, sheet: Sheet, names: dict[int, str], top: int) -> None:
+        for number, name in names.items():
+            cells = sheet.last_merged_range_by_column.get(get_column_letter(number), "")
+            if (last_row := re.search(r"\d{1,7}$", cells)) and int(last_row[0]) >= top:
+                self._warnings_for_user.append(
+                    f"Column {quote_for_message(name)} has merged cells, such as "
+                    f"{quote_for_message(cells)}. Only the first has the value."
+                )
+        if sheet.hidden_row_count:
+            self._warnings_for_user.append(
+                f"Hidden or filtered rows were loaded like any row: {sheet.hidden_row_count:,}."
+            )
+
+
+def _used_column_numbers(rows: dict[int, dict[int, str]]) -> range:
+    used = {number for row in rows.values() for number, text in row.items() if text.strip()}
+    check_column_count(max(used) - min(used) + 1)
+    return range(min(used), max(used) + 1)
+
+
+def _detect_header_and_columns(
+    rows: dict[int, dict[int, str]], options: TableLoadOptions, target: TargetTable
+) -> CsvLayout:
+    """Detect the header row and the columns of a sheet, by applying CSV layout detection to its rows as TSV."""
+    numbers, lines = _used_column_numbers(rows), ["\n"] * max(rows)
+    for number, row in rows.items():
+        cells = (
+            row.get(one, "").strip()[:_MAX_SAMPLED_CELL_CHARACTERS].translate(_TSV_SEPARATORS_TO_SPACES)
+            for one in numbers
+        )
+        lines[number - 1] = "\t".join(cells) + "\n"
+    return csv_layout.detect_layout(lines, 0, options, "\t", target)
+
+
+def _rows_to_column_batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> ColumnBatch:
+    return {
+        name: ColumnValues.from_values([row.get(number) for row in rows]) for number, name in names.items()
+    }
+
+
+def _format_iso_date_or_time(moment: dt.date | dt.time, form: NumberFormatKind) -> str:
+    """Format a date or time for SQLite's date functions. A time of day is kept even if the cell's format hides it."""
+    if isinstance(moment, dt.datetime) and form is NumberFormatKind.DATE and moment.time() == dt.time():
+        return str(moment.date())
+    text = str(moment)
+    return text.rstrip("0") if "." in text else text

@@ -1,0 +1,162 @@
+"""The gateway actor, which runs uvicorn and the HTTP API on its own event loop (docs/guides/http-api.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Sequence
+
+import msgspec
+
+from raylite.actors.cluster import gateways, nodes, scheduling
+from raylite.actors.cluster.gateways import GatewayOptions
+from raylite.actors.cluster.head import run_head_request
+from raylite.client import api
+from raylite.client.regions import check_region_is_known
+from raylite.gateway.server import (
+    LISTEN_FAILURE_ADVICE,
+    HttpServer,
+    check_options,
+    is_loopback,
+    open_listening_socket,
+)
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NotAllowed, Unreachable
+from raylite.protocol.status import ActorStatus
+from raylite.protocol.system import Node, Settings
+from raylite.runtime.platform import log
+from raylite.runtime.platform.paths import node_data_directory
+
+
+class Gateway:
+    """An actor that serves the HTTP API until it is drained.
+
+    If it cannot listen on its port, it keeps retrying, and its `up` method raises the reason.
+    """
+
+    def __init__(self, name: str, listen: GatewayOptions, settings: Settings) -> None:
+        self.name, self.options, self.settings = name, listen, settings
+        log.start_logging(
+            node_data_directory(settings.data_dir, settings.simulated_region_names) / "logs", name
+        )
+        self._listen_attempted_event = asyncio.Event()
+        self._listen_error = ""
+        self._server = HttpServer(listen, settings)
+        self._serve_task = asyncio.get_running_loop().create_task(self._listen_and_serve())
+
+    async def up(self, listen: GatewayOptions) -> str:
+        """Wait until the gateway listens, and return its URL.
+
+        Raises `Unreachable` if it cannot listen, or `NotAllowed` if its settings differ from `listen`.
+        """
+        if listen != self.options:
+            raise NotAllowed(
+                f"a second gateway with different settings on port {listen.port} of the same node",
+                f"Use another port, or stop the running gateway with `raylite serve --stop --port {listen.port}`.",
+            )
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS / 2):
+                await self._listen_attempted_event.wait()
+        if self._listen_error:
+            raise Unreachable(self.name, self._listen_error, LISTEN_FAILURE_ADVICE)
+        if not self._listen_attempted_event.is_set():
+            raise Unreachable(
+                self.name, f"the gateway did not start within {limits.ACTOR_START_TIMEOUT_SECONDS / 2:g} s"
+            )
+        return self.options.url
+
+    async def drain(self) -> None:
+        """Stop accepting connections, and wait for up to `GATEWAY_DRAIN_SECONDS` for the requests in flight."""
+        if not self._server.drain():
+            self._serve_task.cancel()
+        await asyncio.wait([self._serve_task], timeout=limits.GATEWAY_DRAIN_SECONDS)
+
+    async def drain_and_start_successor(self, node: str) -> None:
+        """Stop serving because this Ray node is being drained, and start a replacement gateway on `node`.
+
+        No replacement starts if this gateway listens on loopback, or if a node that is not being drained
+        already has a gateway on the same port.
+        """
+        draining = asyncio.create_task(self.drain())
+        try:
+            staying = (one.id for one in await run_head_request(nodes.live_nodes) if not one.draining)
+            others = {gateways.gateway_name(one, self.options.port) for one in staying}
+            if not is_loopback(self.options.host) and others.isdisjoint(await gateways.list_gateway_names()):
+                await gateways.start_gateway(Gateway, node, self.options, self.settings)
+                log.write_log_event(
+                    log.LogEvent("state", f"replaced by {gateways.gateway_name(node, self.options.port)}")
+                )
+        except Error as error:
+            log.write_log_event(
+                log.LogEvent("problem", f"could not start a gateway on node {node[:8]}: {error.summary}")
+            )
+        await draining
+
+    async def status(self) -> ActorStatus:
+        """Return the gateway's state, and the reason if it cannot listen."""
+        state = self._server.state
+        problems = (f"{self._listen_error}. {LISTEN_FAILURE_ADVICE}",) if self._listen_error else ()
+        return ActorStatus(self.name, "gateway", self.options.region, os.getpid(), state, problems=problems)
+
+    async def _listen_and_serve(self) -> None:
+        while True:
+            try:
+                with open_listening_socket(self.options) as bound:
+                    self._listen_error = ""
+                    await self._server.serve(bound, self._listen_attempted_event.set)
+                return
+            except (OSError, Error) as error:
+                reason = error.summary if isinstance(error, Error) else error
+                self._listen_error = f"the gateway cannot listen at {self.options.url}: {reason}"
+                self._listen_attempted_event.set()
+            await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
+
+
+async def ensure_gateways_running(listen: GatewayOptions, *, every_node: bool = False) -> list[str]:
+    """Ensure that a gateway runs on this node, or on every live storage node, and return the gateways' URLs.
+
+    If `listen.region` is empty, each gateway uses the region of its node.
+
+    Raises:
+        NotAllowed: Other machines could connect without a token, or a gateway with other settings has the
+            port.
+        Unreachable: A gateway cannot listen.
+    """
+    check_options(listen)
+    settings = await asyncio.to_thread(api.settings)
+    if listen.region:
+        await check_region_is_known(settings, listen.region)
+    chosen = (
+        await run_head_request(scheduling.storage_nodes)
+        if every_node
+        else await _own_node_or_all_live_nodes(every_node=False)
+    )
+    return [
+        await gateways.start_gateway(
+            Gateway, node.id, _listen_options_for_node(node, listen, settings), settings
+        )
+        for node in chosen
+    ]
+
+
+async def stop_gateways(port: int, *, every_node: bool = False) -> list[str]:
+    """Drain and stop the gateways with this port, on this node or on every node. Return their names."""
+    own = {
+        gateways.gateway_name(node.id, port)
+        for node in await _own_node_or_all_live_nodes(every_node=every_node)
+    }
+    running = [one for one in await gateways.list_gateway_names() if one in own]
+    await asyncio.gather(*map(gateways.drain_and_kill_gateway, running))
+    return running
+
+
+async def _own_node_or_all_live_nodes(*, every_node: bool) -> Sequence[Node]:
+    alive = await run_head_request(nodes.live_nodes)
+    own = await run_head_request(nodes.own_node_id)
+    return alive if every_node else [one for one in alive if one.id == own]
+
+
+def _listen_options_for_node(node: Node, listen: GatewayOptions, settings: Settings) -> GatewayOptions:
+    own = settings.simulated_region_names[0] if settings.simulated_region_names else node.region
+    return msgspec.structs.replace(listen, region=listen.region or own)

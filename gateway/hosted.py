@@ -1,0 +1,183 @@
+"""The HTTP API of a running cluster as an ASGI application, for a gateway or any server (docs/guides/http-api.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from operator import itemgetter
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.routing import Mount
+from starlette.types import ASGIApp
+
+from raylite.actors.service.metrics import MetricSample
+from raylite.actors.service.service import ActorService
+from raylite.client import api
+from raylite.client.process import process
+from raylite.client.regions import check_region_is_known
+from raylite.client.runtime import Runtime, client_region
+from raylite.gateway.databases import GatewayDatabaseManager
+from raylite.gateway.embedded import LazyApplication
+from raylite.gateway.hrana.routes import HranaRoutes
+from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.application import application
+from raylite.gateway.http.envelope import success_response
+from raylite.gateway.http.gate import AdmissionMiddleware
+from raylite.gateway.http.origins import checked_origins, with_cors_headers
+from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer
+from raylite.gateway.http.tokens import TokenAuthorizer
+from raylite.protocol import limits
+from raylite.protocol.system import Settings
+from raylite.protocol.tokens import Token
+from raylite.runtime.ports.rpc import make_actor_proxy
+
+
+@asynccontextmanager
+async def hosted(
+    settings: Settings,
+    region: str,
+    spool: Path,
+    *,
+    rate: float = 0.0,
+    authorizer: Authorizer | None = None,
+    is_stopping: Callable[[], bool] = lambda: False,
+    allow_origins: Iterable[str] = (),
+) -> AsyncGenerator[ASGIApp]:
+    """Run the HTTP API on this event loop for the duration of the block, and yield its ASGI application.
+
+    The application has four routes besides the API. `/health` always succeeds, `/ready` responds with 503
+    while the process receives no route updates, `/metrics` is for Prometheus, and `/system` identifies the system.
+
+    Args:
+        settings: The cluster's settings.
+        region: The region whose nearest replicas serve session reads.
+        spool: A directory for import and export files, which nothing else may use.
+        rate: The maximum number of requests per second for each client, or 0.0 for no limit.
+        authorizer: Custom access control, which replaces raylite's API tokens.
+        is_stopping: Ends event streams early once it returns true.
+        allow_origins: The origins whose web pages may send requests.
+    """
+    is_open = isinstance(authorizer, AllowAllAuthorizer)
+    origins = checked_origins(allow_origins, local=is_open)
+    runtime = Runtime(settings, peers=process.peers, is_in_process_system=api.uses_in_process_system())
+    databases = GatewayDatabaseManager(runtime, region)
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(runtime.close)
+        if authorizer is None:
+            authorizer = tokens = TokenAuthorizer(_fetch_api_tokens, databases.look_up_database_id)
+            stack.push_async_callback(
+                _cancel_and_wait, asyncio.create_task(tokens.refresh_tokens_periodically())
+            )
+        app = application(databases, authorizer, databases, spool, is_stopping)
+        await stack.enter_async_context(app.router.lifespan_context(app))
+        hrana = HranaRoutes(databases, authorizer)
+        stack.callback(hrana.close)
+        app.add_fast_routes(hrana.routes())
+        app.add_api_route("/health", _handle_health_check, include_in_schema=False)
+
+        async def ready() -> Response:
+            return JSONResponse(
+                {"ready": runtime.routing_table_watcher.is_receiving_route_changes},
+                200 if runtime.routing_table_watcher.is_receiving_route_changes else 503,
+            )
+
+        async def metrics(request: Request) -> Response:
+            if not await Access(request, authorizer, "").permits(Operation.METRICS):
+                return PlainTextResponse(
+                    "/metrics requires a token with read access to all databases.\n", 401
+                )
+            return PlainTextResponse(
+                format_prometheus_metrics(await _collect_metrics()), media_type="text/plain; version=0.0.4"
+            )
+
+        async def system() -> Response:
+            return success_response({"id": settings.system_id})
+
+        app.add_api_route("/system", system, include_in_schema=False)
+        app.add_api_route("/ready", ready, include_in_schema=False)
+        app.add_api_route("/metrics", metrics, include_in_schema=False)
+        yield with_cors_headers(
+            AdmissionMiddleware(app, authorizer, rate, local=is_open, allowed_origins=origins), origins
+        )
+
+
+def own_application(
+    *,
+    region: str | None = None,
+    rate: float = 0.0,
+    authorizer: Authorizer | None = None,
+    allow_origins: Iterable[str] = (),
+) -> Starlette:
+    """Create the HTTP API as an ASGI application, to mount in FastAPI or to host in Ray Serve or another server.
+
+    The application serves the same routes as `raylite serve`. It starts with the server, or at its first request if it
+    is mounted. It then uses this process's system, which may be `raylite.local()`, or else calls `raylite.init()`.
+
+    Args:
+        region: The region whose nearest replicas serve session reads. Defaults to the region of this node.
+        rate: The maximum number of requests per second for each client, or 0 for no limit.
+        authorizer: Custom access control. By default, requests need a token from `raylite token create`.
+        allow_origins: The other origins whose web pages may send requests, such as `https://example.com`.
+
+    Returns:
+        A Starlette application.
+    """
+    origins = checked_origins(allow_origins)
+
+    @asynccontextmanager
+    async def start() -> AsyncGenerator[ASGIApp]:
+        settings = await asyncio.to_thread(api.settings)
+        if region:
+            await check_region_is_known(settings, region)
+        where = region or client_region(settings)
+        with TemporaryDirectory(prefix="raylite-http-") as spool:
+            async with hosted(
+                settings,
+                where,
+                Path(spool) / "files",
+                rate=rate,
+                authorizer=authorizer,
+                allow_origins=origins,
+            ) as app:
+                yield app
+
+    lazy = LazyApplication(start)
+    return Starlette(routes=[Mount("/", app=lazy)], lifespan=lazy.lifespan)
+
+
+async def _fetch_api_tokens() -> list[Token]:
+    return await process.peers.registry_proxy().tokens()
+
+
+async def _collect_metrics() -> list[MetricSample]:
+    """Collect the metrics of all actors that respond."""
+    overview = await process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
+    requests = [
+        make_actor_proxy(ActorService, process.peers.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS).metrics()
+        for one in overview.actors
+    ]
+    answers = await asyncio.gather(*requests, return_exceptions=True)
+    return [metric for one in answers if not isinstance(one, BaseException) for metric in one]
+
+
+def format_prometheus_metrics(metrics: Iterable[MetricSample]) -> str:
+    """Format metrics in Prometheus's text exposition format."""
+    lines: list[str] = []
+    for name, number, tags in sorted(metrics, key=itemgetter(0)):
+        labels = ",".join([f'{key}="{value}"' for key, value in tags.items()])
+        lines.append(f"{name}{{{labels}}} {float(number)!r}\n")
+    return "".join(lines)
+
+
+async def _handle_health_check(_: Request) -> Response:
+    return JSONResponse({"alive": True})
+
+
+async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)

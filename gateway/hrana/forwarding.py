@@ -1,0 +1,202 @@
+"""Serves raylite's own requests in a pipeline: it checks each one, and forwards it to the database's actors."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Final, cast
+
+from msgspec.structs import replace
+
+from raylite.client.features.feed.reader import FEED_PAGE_QUERY_SQL
+from raylite.gateway.hrana.responses import encode_rows
+from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.guard import write_audit_record_on_exit
+from raylite.gateway.http.ports import TargetDatabase
+from raylite.gateway.http.reading import bearer_token
+from raylite.gateway.http.results import encode_results
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.cursor import CursorBatch, CursorRequest
+from raylite.protocol.errors import DatabaseNotFound, NotAllowed, ParameterError, Unreachable
+from raylite.protocol.features import transfer as t
+from raylite.protocol.hrana import extension as x
+from raylite.protocol.query import (
+    IDEMPOTENCY_KEY_BYTES,
+    RESEND_AS_WRITE_RESPONSE,
+    Answer,
+    Failure,
+    Mode,
+    Query,
+    Rows,
+    error_from_failure,
+)
+from raylite.protocol.sql.validation import validate_query
+
+_READ_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY, Mode.SCRIPT)
+_BYTES_PER_PART_BYTE: Final = 3
+"""The memory that a byte of a cursor's batch or of an export takes, as itself and as base64."""
+_AUDIT_ACTIONS: Final = {
+    t.StartExportRequest: "export",
+    t.StartImportUploadRequest: "upload",
+    t.RunImportRequest: "import",
+}
+
+
+@dataclass(frozen=True)
+class Forwarder:
+    """Forwards for one HTTP request that may query the database."""
+
+    access: Access
+    target: TargetDatabase
+
+    async def respond(self, message: x.ExtensionRequest) -> x.ExtensionResponse | Failure:
+        """Return the response, or the failure that the database's actor reported."""
+        match message:
+            case x.RunQuery():
+                answer = await self._run_query(message)
+                if isinstance(answer, Answer):
+                    return x.QueryResponse.from_answer(answer, await self._encode(answer.results))
+                return x.QueryResponse(needs_writer=True) if answer == RESEND_AS_WRITE_RESPONSE else answer
+            case x.Open():
+                return await self._open(message)
+            case x.Transfer():
+                reply = await self._transfer(message)
+                results = reply.statement_results if isinstance(reply, t.ImportCommittedReply) else ()
+                return x.Transfer.from_message(reply, results=await self._encode(results))
+            case x.Cancel():
+                transport, _ = self.target.router.transport_and_route_directory()
+                transport.cancel_query((await self._locate())[1], self._query_number(message.query_id))
+                return message
+
+    async def _encode(self, results: Sequence[Rows]) -> list[x.QueryResult]:
+        """Return the results as encoded JSON, which can stand in for them in a response."""
+        encoded = await encode_results(
+            self.access.ticket,
+            results,
+            encode_rows,
+            lambda index, rows: x.QueryResult.from_rows(results[index], rows),
+        )
+        return cast("list[x.QueryResult]", encoded)
+
+    async def _open(self, message: x.Open) -> x.Opened:
+        router = self.target.router
+        settings = {name: getattr(router.config, name) for name in x.CLIENT_SETTINGS}
+        primary, actors = await self._locate() if message.locate else ("", [])
+        return x.Opened(router.name, self.target.database_id, router.region, settings, primary, actors)
+
+    async def _locate(self) -> tuple[str, list[str]]:
+        router = self.target.router
+        route = await router.transport_and_route_directory()[1].get_route(router.name)
+        self._check_database(route.database_id)
+        return route.primary, route.actors_nearest_first
+
+    async def _run_query(self, message: x.RunQuery) -> Answer | Failure:
+        self._check_database(message.database_id)
+        access, config = self.access, self.target.router.config
+        may_write = access.may_write
+        max_seconds = config.max_query_seconds if may_write else config.query_seconds
+
+        def decode() -> Query:
+            query = message.to_query(self._query_number(message.query_id), max_seconds)
+            for one in message.stmts:
+                while one.arg_rows:  # freeing millions of values at once would stall the event loop
+                    one.arg_rows.pop()
+            return _validated(query) if may_write else _restricted_to_reads(_validated(query))
+
+        size = sum(
+            len(one.sql) + 32 * sum(map(len, (one.args, *one.arg_rows))) + 256 * (1 + len(one.arg_rows))
+            for one in message.stmts
+        )
+        if message.at:
+            await access.require(Operation.READ_PAST)
+        # An earlier attempt may have had more access, so a retry must not learn that nothing was applied.
+        if message.transaction or message.repeated or message.mode is Mode.SETTLE:
+            await access.require(Operation.WRITE)
+        query = await access.ticket.client.run(decode, size)
+        await access.before_step()
+        try:
+            return (await self.target.router.forward_query(query)).answer
+        except NotAllowed as error:  # the client would take it for the primary's verdict on all attempts
+            raise Unreachable("the gateway", "it has disconnected from raylite") from error
+
+    async def _transfer(self, message: x.Transfer) -> t.TransferReply | None:
+        request, config = message.to_message(), self.target.router.config
+        if not isinstance(request, t.TransferRequest) or any(
+            isinstance(one, int | float) and one < 0 for one in message.fields.values()
+        ):
+            raise ParameterError("the transfer request is malformed")
+        with self._audit(request):
+            if isinstance(request, t.StartExportRequest | t.StartImportUploadRequest):
+                self._check_database(request.database_id)
+            await self.access.require(_transfer_operation(request))
+            if message.actor not in (await self._locate())[1]:
+                raise Unreachable(message.actor, "this actor does not serve the database now")
+            seconds = min(message.seconds, config.max_query_seconds + limits.TRANSFER_PART_TIMEOUT_SECONDS)
+            reply = await self.target.router.send_transfer_request(message.actor, request, seconds)
+        if isinstance(reply, CursorBatch) and reply.error is not None:
+            raise error_from_failure(reply.error)
+        if isinstance(reply, CursorBatch | t.ExportedFilePart):  # the client can ask for these again
+            data = reply.encoded_rows if isinstance(reply, CursorBatch) else reply.data
+            self.access.ticket.memory.grow(_BYTES_PER_PART_BYTE * len(data))
+        return reply
+
+    def _audit(self, request: t.TransferRequest) -> AbstractContextManager[None]:
+        if (action := _AUDIT_ACTIONS.get(type(request))) is None:
+            return nullcontext()
+        return write_audit_record_on_exit(self.access.ticket.who, action, self.target.router.name)
+
+    def _check_database(self, database_id: str) -> None:
+        if database_id != self.target.database_id:
+            raise DatabaseNotFound(self.target.router.name, self.target.database_id)
+
+    def _query_number(self, query_id: str) -> int:
+        """Return the same number on every gateway. A client cannot choose it, and so cannot cancel others' queries."""
+        text = f"{self.target.database_id} {bearer_token(self.access.request)} {query_id}"
+        return 1 << 47 | int.from_bytes(hashlib.blake2b(text.encode(), digest_size=6).digest())
+
+
+def _transfer_operation(request: t.TransferRequest) -> Operation:
+    if isinstance(request, CursorRequest):
+        return Operation.QUERY
+    if isinstance(request, t.StartExportRequest | t.ReadExportPartRequest):
+        return Operation.EXPORT_FILE
+    if isinstance(request, t.StartImportUploadRequest) and request.file_format != t.TransferFormat.ROWS:
+        return Operation.IMPORT
+    return Operation.LOAD  # the later requests of an import name only the random id that its start returned
+
+
+def _restricted_to_reads(query: Query) -> Query:
+    """Return a `read` token's query. Such a client cannot lift the result limits, except for a page of the feed."""
+    statements = query.statements
+    if tuple(one.sql for one in statements) != FEED_PAGE_QUERY_SQL or any(one.tables for one in statements):
+        statements = tuple(replace(one, is_own=False) if one.is_own else one for one in statements)
+    return replace(query, statements=statements, key=b"", only_reads=True)
+
+
+def _validated(query: Query) -> Query:
+    """Reject what raylite's client never sends. The actors trust a query's fields, and a key enters the log."""
+    if query.expect_read or query.only_reads or query.at or query.watch:
+        is_valid = query.mode in _READ_MODES and not (query.key or query.transaction or query.step)
+        is_valid = is_valid and (query.watch is None or (query.mode is Mode.RUN and not query.at))
+    else:
+        if query.transaction:
+            is_valid, needs_key = query.mode not in (Mode.SETTLE, Mode.SCRIPT), query.mode is Mode.COMMIT
+        else:
+            is_valid = not query.step and query.mode not in (Mode.COMMIT, Mode.ROLLBACK)
+            needs_key = query.mode is not Mode.SCRIPT
+        is_valid = is_valid and len(query.key) == (IDEMPOTENCY_KEY_BYTES if needs_key else 0)
+        is_valid = is_valid and bool(query.key or query.transaction or not query.repeated)
+    for one in query.statements:
+        is_valid = is_valid and (query.mode is Mode.MANY or not one.rows)
+        if one.tables:
+            is_valid = is_valid and query.expect_read and "\0" not in "".join(one.tables)
+    if not is_valid or not (query.statements or query.watch):
+        raise ParameterError("the query's fields do not fit its mode")
+    for bookmark in filter(None, (query.bookmark, query.since, query.at)):
+        Bookmark.parse(bookmark)
+    if query.statements:
+        validate_query(query)
+    return query

@@ -1,0 +1,213 @@
+"""The HTTP routes of Hrana 2 and 3."""
+
+from __future__ import annotations
+
+from contextlib import aclosing, suppress
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
+
+from raylite.gateway.hrana.batons import OpenStream, StreamExpired, StreamTable
+from raylite.gateway.hrana.forwarding import Forwarder
+from raylite.gateway.hrana.responses import (
+    Json,
+    Pipeline,
+    encode_error,
+    encode_lines,
+    stream_cursor,
+)
+from raylite.gateway.hrana.stream import Stream
+from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner, SchemaPragmas
+from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
+from raylite.gateway.http.queries import BOOKMARK_HEADER
+from raylite.gateway.http.reading import (
+    RejectedRequest,
+    bearer_token,
+    cancel_on_disconnect,
+    normalize_database_name_or_id,
+    read_body,
+    rejecting,
+)
+from raylite.gateway.http.requests import pause_gc, replace_lone_surrogate_escapes
+from raylite.gateway.http.results import JsonResponse
+from raylite.policies.session import FIRST_PRIMARY
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, Unauthorized
+from raylite.protocol.hrana.errors import REJECTED_CODE
+from raylite.protocol.hrana.extension import Cancel, ExtensionRequest, Open, RunQuery, Transfer
+from raylite.protocol.hrana.messages import Batch, Close, StreamRequest
+from raylite.protocol.hrana.values import json_decoder
+from raylite.protocol.query import Failure, error_from_failure
+
+BodyT = TypeVar("BodyT")
+
+
+class _TransferRequest(Transfer, tag=Transfer.__struct_config__.tag):
+    """Only a response has results, whose values could be any JSON."""
+
+    results: tuple[()] = ()  # type: ignore[assignment]
+
+
+class _PipelineBody(msgspec.Struct):
+    requests: Annotated[
+        list[StreamRequest | Open | RunQuery | Cancel | _TransferRequest],
+        msgspec.Meta(max_length=limits.HRANA_STEPS),
+    ]
+    baton: str | None = None
+
+
+class _CursorBody(msgspec.Struct):
+    batch: Batch
+    baton: str | None = None
+
+
+_PIPELINE_DECODER: Final = json_decoder(_PipelineBody)
+_CURSOR_DECODER: Final = json_decoder(_CursorBody)
+_CURSOR_HEADERS: Final = [(b"content-type", b"application/x-ndjson"), (b"x-accel-buffering", b"no")]
+_CLOSED: Final[Json] = {"type": "ok", "response": {"type": "close"}}
+
+
+class HranaRoutes:
+    """An ASGI application with the routes below `/db/NAME`. It belongs to one event loop."""
+
+    def __init__(self, databases: DatabaseFinder, authorizer: Authorizer) -> None:
+        self._databases, self._authorizer = databases, authorizer
+        self._streams = StreamTable()
+        self._leftover_pragmas = LeftoverPragmas()
+
+    def routes(self) -> list[Route]:
+        """Return the routes, the busiest first."""
+        posts = ("v3/pipeline", "v2/pipeline", "v3/cursor")
+        return [
+            *(Route(f"/db/{{database}}/{path}", self, methods=["POST"]) for path in posts),
+            *(Route(f"/db/{{database}}/{version}", _confirm_version) for version in ("v2", "v3")),
+            # Some drivers need a slash at the end of the URL, and others add a second one to it.
+            *(Route(f"/db/{{database}}//{path}", self, methods=["POST"]) for path in posts),
+            *(Route(f"/db/{path}", _ask_for_slash, methods=["POST"]) for path in posts),
+        ]
+
+    def close(self) -> None:
+        """Close the streams, and roll back their transactions."""
+        self._streams.close()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle a pipeline or a cursor."""
+        request = Request(scope, receive)
+        try:
+            access, target = await self._authorize(request)
+            if scope["path"].endswith("/cursor"):
+                await self._send_cursor(access, target, await _read(access, _CURSOR_DECODER), send)
+                return
+            response = await self._run_pipeline(access, target, await _read(access, _PIPELINE_DECODER))
+        except RejectedRequest as error:
+            code = "STREAM_EXPIRED" if isinstance(error, StreamExpired) else REJECTED_CODE
+            response = JsonResponse({"message": error.error_message, "code": code}, error.http_status)
+        except Error as error:
+            response = JsonResponse(encode_error(error), error.http_status)
+        await response(scope, receive, send)
+
+    async def _authorize(self, request: Request) -> tuple[Access, TargetDatabase]:
+        access = Access(
+            request, self._authorizer, normalize_database_name_or_id(request.path_params["database"])
+        )
+        if not await access.permits(Operation.QUERY):
+            raise Unauthorized(
+                "the gateway",
+                "the token is missing or invalid, or does not permit access to this database",
+                "Use a token from `raylite token create`. raylite's own client reads it from RAYLITE_TOKEN.",
+            )
+        return access, await self._databases.find_query_target(access.database)
+
+    def _open_stream(self, access: Access, target: TargetDatabase, baton: str | None) -> OpenStream:
+        request = access.request
+        owner = Owner(target.database_id, (bearer_token(request), access.ticket.who), access.may_write)
+        if baton is not None:
+            return self._streams.redeem(baton, owner)
+        constraint = request.headers.get(BOOKMARK_HEADER) or FIRST_PRIMARY
+        pragmas = SchemaPragmas(self._leftover_pragmas, owner)
+        stream = Stream(target, constraint, pragmas, may_write=access.may_write)
+        return self._streams.add(stream, access.ticket.client, owner)
+
+    async def _run_pipeline(self, access: Access, target: TargetDatabase, body: _PipelineBody) -> Response:
+        match body.requests:
+            case [first, Close()] if body.baton is None and isinstance(first, ExtensionRequest):
+                results = [await _forward(access, target, first), _CLOSED]
+                return JsonResponse({"baton": None, "base_url": None, "results": results})
+        requests = [one for one in body.requests if not isinstance(one, ExtensionRequest)]
+        if len(requests) < len(body.requests):
+            raise RejectedRequest(400, "a `raylite_` request must be alone in its stream. Nothing was run.")
+        entry = self._open_stream(access, target, body.baton)
+        async with self._streams.use(entry):
+            results = await cancel_on_disconnect(access.request, Pipeline(entry.stream, access).run(requests))
+        baton, session = None if entry.stream.is_closed else entry.baton, entry.stream.session
+        response = JsonResponse({"baton": baton, "base_url": None, "results": results})
+        if bookmark := FIRST_PRIMARY if session.doubts else session.bookmark:
+            response.headers[BOOKMARK_HEADER] = bookmark
+        return response
+
+    async def _send_cursor(
+        self, access: Access, target: TargetDatabase, body: _CursorBody, send: Send
+    ) -> None:
+        entry = self._open_stream(access, target, body.baton)
+        head = encode_lines([{"baton": entry.baton, "base_url": None}])
+
+        async def send_entries() -> None:
+            await send({"type": "http.response.start", "status": 200, "headers": _CURSOR_HEADERS.copy()})
+            await send({"type": "http.response.body", "body": head, "more_body": True})
+            async with aclosing(stream_cursor(entry.stream, body.batch.steps, access)) as entries:
+                async for lines in entries:
+                    await send({"type": "http.response.body", "body": lines, "more_body": True})
+
+        async with self._streams.use(entry):
+            with suppress(
+                RejectedRequest
+            ):  # a driver disconnects to skip rows, and then continues the stream
+                await cancel_on_disconnect(access.request, send_entries())
+        await send({"type": "http.response.body"})
+
+
+async def _forward(access: Access, target: TargetDatabase, message: ExtensionRequest) -> Json:
+    """Forward a request. A disconnect does not cancel it, because the client retries under the same query id."""
+    if isinstance(message, RunQuery) and message.watch is not None:
+        with rejecting(429):
+            access.ticket.move_to(access.ticket.client.budget.event_streams)
+    try:
+        response = await Forwarder(access, target).respond(message)
+    except Error as error:
+        return {"type": "error", "error": encode_error(error)}
+    if isinstance(response, Failure):
+        return {"type": "error", "error": encode_error(error_from_failure(response), response.bookmark)}
+    return {"type": "ok", "response": response}
+
+
+async def _read(access: Access, decoder: msgspec.json.Decoder[BodyT]) -> BodyT:
+    body = await read_body(
+        access.request,
+        limits.HRANA_BODY_BYTES if access.may_write else limits.HTTP_BODY_BYTES,
+        has_typed_values=True,
+    )
+
+    def decode() -> BodyT:
+        with pause_gc():
+            return decoder.decode(replace_lone_surrogate_escapes(body))
+
+    await access.check_again()
+    try:
+        with rejecting(503):
+            return await access.ticket.client.run(decode, len(body))
+    except (ValueError, RecursionError) as error:
+        raise RejectedRequest(400, f"invalid request body: {str(error)[:500]}. Nothing was run.") from error
+
+
+async def _confirm_version(_: Request) -> Response:
+    return Response()
+
+
+async def _ask_for_slash(_: Request) -> Response:
+    message = "the driver has dropped the database's name. End the URL with a slash, as in /db/NAME/"
+    return JsonResponse({"message": message, "code": REJECTED_CODE}, 404)

@@ -1,0 +1,356 @@
+"""A Hrana stream: what a client sees as one SQLite connection, built from a session and its transactions."""
+
+from __future__ import annotations
+
+import copy
+import enum
+from collections.abc import Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+import apsw
+import msgspec
+
+from raylite.client.execution.parameters import build_validated_statement
+from raylite.client.execution.results import response_or_raise
+from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.transactions import TransactionExecutor
+from raylite.gateway.http.leftover_pragmas import SchemaPragmas
+from raylite.gateway.http.ports import TargetDatabase
+from raylite.integrations.dbapi.pragmas import PragmaSettings, build_client_side_result, parse_if_pragma
+from raylite.policies.session import initial_session_state
+from raylite.protocol import limits
+from raylite.protocol.errors import (
+    ConstraintError,
+    LimitExceeded,
+    ParameterError,
+    StatementError,
+    TransactionLost,
+)
+from raylite.protocol.hrana.messages import (
+    Batch,
+    Close,
+    GetAutocommit,
+    RunBatch,
+    SqlText,
+    Stmt,
+    StreamRequest,
+)
+from raylite.protocol.hrana.values import decode_values
+from raylite.protocol.query import Answer, Mode, Query, Rows, Statement, Value
+from raylite.protocol.sql.description import DESCRIBE_SQL, Description, parameter_names
+from raylite.protocol.sql.hints import statement_keywords
+from raylite.protocol.sql.tokens import first_word, tokens
+
+
+class Control(enum.Enum):
+    """A statement that begins or ends a transaction. The stream carries it out, not SQLite."""
+
+    BEGIN = enum.auto()
+    BEGIN_READ_ONLY = enum.auto()
+    COMMIT = enum.auto()
+    ROLLBACK = enum.auto()
+
+
+_CONTROLS: Final = {
+    "BEGIN": Control.BEGIN,
+    "BEGIN DEFERRED": Control.BEGIN,
+    "BEGIN IMMEDIATE": Control.BEGIN,
+    "BEGIN EXCLUSIVE": Control.BEGIN,
+    "BEGIN READONLY": Control.BEGIN_READ_ONLY,  # libSQL's addition
+    "COMMIT": Control.COMMIT,
+    "END": Control.COMMIT,
+    "ROLLBACK": Control.ROLLBACK,
+}
+READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
+_READ_ONLY_TRANSACTION_KEYWORDS: Final = READ_KEYWORDS | {"PRAGMA", "SAVEPOINT", "RELEASE", "ROLLBACK"}
+_WRITE_REFUSED: Final = "attempt to write in a read-only transaction"
+
+
+def parse_control(sql: str) -> Control | None:
+    """Return what a statement does to the transaction, or None for any other statement, such as ROLLBACK TO."""
+    if first_word(sql) not in _CONTROLS:
+        return None
+    words = [token.text.upper() for token in islice(tokens(sql), 8)]
+    meaningful = [word for word in words if word not in (";", "TRANSACTION")]
+    return _CONTROLS.get(" ".join(meaningful)) if len(words) < 8 else None
+
+
+class Executed(NamedTuple):
+    """A statement's result. `partial_answer` is set if a cursor holds further rows."""
+
+    rows: Rows
+    partial_answer: Answer | None = None
+
+
+NO_ROWS: Final = Executed(build_client_side_result())
+
+
+async def _run_in_session(session: SessionAsker, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
+    # `run_query` could read a replica's file in this process, where no client's SQL may run.
+    reply = await session.run_in_session_order(Query, mode, statements, session.seconds, None)
+    return response_or_raise(reply).answer
+
+
+class _PrimaryTransaction:
+    """An interactive transaction, which takes the primary's writer with its first statement."""
+
+    def __init__(self, session: SessionAsker, pragmas: PragmaSettings, *, read_only: bool = False) -> None:
+        self._executor, self._is_read_only = TransactionExecutor(session), read_only
+        self._unsent_pragmas = tuple(map(Statement, pragmas.changed_pragma_sql_by_name.values()))
+
+    @property
+    def was_rolled_back_on_conflict(self) -> bool:
+        return self._executor.was_rolled_back_on_conflict
+
+    def check_deferred_constraints(self) -> None:
+        self._executor.check_deferred_constraints()
+
+    async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
+        if self._is_read_only and any(
+            one not in (*_READ_ONLY_TRANSACTION_KEYWORDS, None) for one in statement_keywords(statements)
+        ):
+            raise StatementError(_WRITE_REFUSED, apsw.SQLITE_READONLY)
+        if self._unsent_pragmas:
+            await self._executor.run_query(Mode.BATCH, self._unsent_pragmas, None)
+            self._unsent_pragmas = ()
+        answer = (await self._executor.run_query(mode, statements, None)).answer
+        if self._is_read_only and answer.wrote:  # some PRAGMAs write
+            self._executor.abort(_WRITE_REFUSED)
+            raise StatementError(_WRITE_REFUSED, apsw.SQLITE_READONLY)
+        return answer
+
+    async def commit(self) -> None:
+        await self._executor.commit(None)
+
+    def roll_back(self) -> None:
+        self._executor.roll_back()
+
+
+class _OptimisticReadTransaction:
+    """The transaction of a `read` token, which must not block writers. It fails if its state is overwritten.
+
+    A read sees at least the session's bookmark, and at most that of its response. If both are equal, it saw that state.
+    """
+
+    was_rolled_back_on_conflict = False
+
+    def __init__(self, session: SessionAsker) -> None:
+        self._session, self._bookmark = session, ""
+
+    def check_deferred_constraints(self) -> None:
+        """Do nothing, because the transaction cannot write."""
+
+    async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
+        if not self._bookmark:
+            await _run_in_session(self._session, Mode.RUN, (Statement("SELECT 1"),))
+            self._bookmark = self._session.bookmark
+        answer = await _run_in_session(self._session, mode, statements)
+        if self._session.bookmark != self._bookmark:
+            reason = (
+                "another client changed the database. A `read` token can send its reads as one batch instead"
+            )
+            raise TransactionLost(self._session.router.name, reason)
+        return answer
+
+    async def commit(self) -> None:
+        """Do nothing, because each read has been checked."""
+
+    def roll_back(self) -> None:
+        """Do nothing, because the server holds no state."""
+
+
+class Stream:
+    """The state of one stream. It serves one request at a time.
+
+    A lost transaction stays open, and fails every statement until COMMIT or ROLLBACK. Otherwise a client that missed
+    the error would commit its remaining statements one by one. If SQLite itself has rolled back, as with
+    `OR ROLLBACK`, the transaction also ends when the client asks whether it is open, or begins another.
+    """
+
+    def __init__(
+        self, target: TargetDatabase, constraint: str, schema_pragmas: SchemaPragmas, *, may_write: bool
+    ) -> None:
+        self.session = SessionAsker(
+            target.router,
+            target.database_id,
+            target.router.config.query_seconds,
+            initial_session_state(constraint),
+            only_reads=not may_write,
+        )
+        self.is_closed = False
+        self._commit_error: ConstraintError | None = None
+        self._may_write, self._pragmas = may_write, PragmaSettings()
+        self._schema_pragmas = schema_pragmas
+        self._transaction: _PrimaryTransaction | _OptimisticReadTransaction | None = None
+        self._stored_sql: dict[int, str] = {}
+
+    @property
+    def is_autocommit(self) -> bool:
+        """Whether no transaction is open."""
+        return self._transaction is None
+
+    @property
+    def stored_characters(self) -> int:
+        """The total length of the stored SQL."""
+        return sum(map(len, self._stored_sql.values()))
+
+    def report_autocommit(self) -> bool:
+        """Return `is_autocommit` for the client, which thereby learns of a rollback by SQLite."""
+        if self._transaction is not None and self._transaction.was_rolled_back_on_conflict:
+            self._roll_back()
+        return self.is_autocommit
+
+    def before_request(self, request: StreamRequest, pipeline: Sequence[StreamRequest]) -> None:
+        """Prepare for a driver that closes the stream, but continues its connection on a new one.
+
+        libSQL's Rust core, which the Python driver uses, sends COMMIT, `get_autocommit` and `close` together. After a
+        failed COMMIT, its further statements would commit alone. So `close` fails with the same error, and the driver
+        then keeps the stream. That would hide a script's transaction from the driver, so that one ends instead.
+        """
+        match pipeline, request:
+            case [RunBatch(Batch([_])), GetAutocommit(), Close()], Close() if self._commit_error:
+                raise self._commit_error.with_traceback(None)
+            case [RunBatch(Batch([_, _, *_])), GetAutocommit(), Close()], GetAutocommit() if (
+                self._commit_error
+            ):
+                self._roll_back()
+            case _, Close():  # a stream that expires leaves no settings
+                self._schema_pragmas.close()
+
+    def close(self) -> None:
+        """End the stream, and roll back its transaction."""
+        self.is_closed = True
+        self._roll_back()
+
+    def store_sql(self, sql_id: int, sql: str) -> None:
+        """Keep SQL under an unused id."""
+        if sql_id in self._stored_sql:
+            raise ParameterError(f"the sql_id {sql_id} is already in use")
+        size = len(sql) + self.stored_characters
+        for used, limit, unit in (
+            (len(self._stored_sql) + 1, limits.HRANA_STORED_STATEMENTS, "statements"),
+            (size, limits.HRANA_STORED_CHARACTERS, "characters"),
+        ):
+            if used > limit:
+                raise LimitExceeded("the stream's stored SQL", used, limit, unit, "Send `close_sql` first.")
+        self._stored_sql[sql_id] = sql
+
+    def close_sql(self, sql_id: int) -> None:
+        """Forget stored SQL. An unknown id is no error."""
+        self._stored_sql.pop(sql_id, None)
+
+    def resolve_sql(self, text: SqlText) -> str:
+        """Return the SQL that a request contains or refers to."""
+        if text.sql is not None and text.sql_id is None:
+            return text.sql
+        if text.sql is None and text.sql_id in self._stored_sql:
+            return self._stored_sql[text.sql_id]
+        raise ParameterError("a statement needs either `sql`, or the `sql_id` of stored SQL")
+
+    def bind(self, stmt: Stmt) -> Statement:
+        """Return a validated statement with positional parameters."""
+        statement = build_validated_statement(
+            Mode.RUN, self.resolve_sql(stmt), decode_values(stmt.args or ())
+        )
+        if not stmt.named_args:
+            return statement
+        values = decode_values(one.value for one in stmt.named_args)
+        named = {one.name: value for one, value in zip(stmt.named_args, values, strict=True)}
+        return build_validated_statement(Mode.RUN, statement.sql, _merge_named_arguments(statement, named))
+
+    async def execute(self, statement: Statement) -> Executed:
+        """Run one statement, which may begin or end a transaction."""
+        self._commit_error = None
+        if control := parse_control(statement.sql):
+            await self._control_transaction(control)
+            return NO_ROWS
+        self._schema_pragmas.record(statement.sql)
+        if rows := self._run_pragma(statement.sql, self._pragmas):
+            return Executed(rows)
+        answer = await self.run(Mode.RUN, (statement,))
+        return Executed(answer.results[0], answer if answer.cursor else None)
+
+    async def describe(self, sql: str) -> Description:
+        """Compile a statement without running it."""
+        build_validated_statement(Mode.RUN, sql)
+        if parse_control(sql):
+            return Description()
+        if rows := self._run_pragma(sql, copy.copy(self._pragmas)):
+            return Description(rows.columns)
+        answer = await self.run(Mode.RUN, (Statement(DESCRIBE_SQL, (sql,), is_own=True),))
+        return msgspec.json.decode(str(answer.results[0].rows[0][0]), type=Description)
+
+    async def run(self, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
+        """Run statements atomically, in the open transaction if there is one."""
+        statements = tuple(map(self._schema_pragmas.apply, statements))
+        if self._transaction is not None:
+            return await self._transaction.run(mode, statements)
+        if not self._needs_pragmas(statements):
+            return await _run_in_session(self.session, mode, statements)
+        transaction = _PrimaryTransaction(self.session, self._pragmas)  # a setting lasts for one transaction
+        try:
+            answer = await transaction.run(mode, statements)
+            await transaction.commit()
+        finally:
+            transaction.roll_back()
+        self._pragmas.on_transaction_end()
+        return answer
+
+    def _needs_pragmas(self, statements: Sequence[Statement]) -> bool:
+        return bool(self._may_write and self._pragmas.changed_pragma_sql_by_name) and any(
+            one not in (*READ_KEYWORDS, "VACUUM") for one in statement_keywords(statements)
+        )
+
+    def _run_pragma(self, sql: str, settings: PragmaSettings) -> Rows | None:
+        pragma = parse_if_pragma(sql)
+        if pragma is None or pragma[0] == "case_sensitive_like":  # only DB-API emulates it
+            return None
+        return settings.try_run_on_client(pragma, in_transaction=not self.is_autocommit)
+
+    async def _control_transaction(self, control: Control) -> None:
+        if control in (Control.BEGIN, Control.BEGIN_READ_ONLY):
+            if not self.report_autocommit():
+                raise StatementError("cannot start a transaction within a transaction")
+            self._transaction = (
+                _PrimaryTransaction(self.session, self._pragmas, read_only=control is Control.BEGIN_READ_ONLY)
+                if self._may_write
+                else _OptimisticReadTransaction(self.session)
+            )
+            return
+        transaction = self._transaction
+        if transaction is None:
+            raise StatementError(f"cannot {control.name.lower()} - no transaction is active")
+        if control is Control.ROLLBACK:
+            self._roll_back()
+            return
+        try:
+            transaction.check_deferred_constraints()
+        except ConstraintError as error:
+            self._commit_error = error
+            raise
+        self._transaction = None
+        self._pragmas.on_transaction_end()
+        await transaction.commit()
+
+    def _roll_back(self) -> None:
+        transaction, self._transaction = self._transaction, None
+        self._pragmas.on_transaction_end()
+        if transaction is not None:
+            transaction.roll_back()
+
+
+def _merge_named_arguments(statement: Statement, named: dict[str, Value]) -> tuple[Value, ...]:
+    """Return the value of each parameter. A named argument takes precedence over a positional one."""
+    values, unused = [*statement.params], set(named)
+    for index, name in enumerate(parameter_names(statement.sql)):
+        # Some drivers put a colon before every name, whatever prefix the SQL uses.
+        spellings = (name, name[1:], f":{name[1:]}") if name else ()
+        if key := next((one for one in spellings if one in named), None):
+            values[index : index + 1] = [named[key]]
+            unused.discard(key)
+        elif index >= len(values):
+            raise ParameterError(f"no value was given for the parameter {name or index + 1}")
+    if unused:
+        raise ParameterError(f"the statement has no parameter named {min(unused)[:80]!r}")
+    return tuple(values)

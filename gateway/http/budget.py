@@ -1,0 +1,305 @@
+"""The budget of a gateway: everything that its clients share, and each client's part of it (docs/reference/gateway.md).
+
+Work for a request takes its memory and slots from the pools here, and calls `Client.pause` between steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from contextlib import asynccontextmanager, suppress
+from time import monotonic, thread_time
+from typing import Any, Final, Self, TypeVar
+
+from starlette.types import Scope
+
+from raylite.policies.shares import Hold, Meter, Pool
+from raylite.protocol import limits
+from raylite.protocol.errors import Overloaded
+
+ResultT = TypeVar("ResultT")
+
+TICKET_KEY: Final = "raylite.ticket"
+_RATE_BURST_SECONDS: Final = 1.0
+"""An idle client may send as many requests at once as its rate allows in this time."""
+_CPU_BURST_SECONDS: Final = 0.05
+_SECONDS_PER_REJECTION: Final = 0.01
+_REJECTION_BURST_SECONDS: Final = 0.5
+_MAX_REJECTION_DELAY_SECONDS: Final = 10.0
+_SHARE_OF_ONLY_CLIENT: Final = 0.9
+"""The part of the event loop's time that a client gets while no other is active. In the rest, others can arrive."""
+_ACTIVE_SECONDS: Final = 2.0
+"""The time for which a client counts as active after the event loop has worked for it."""
+_SLICE_SECONDS: Final = 0.001
+"""The run time after which `Client.pause` lets other tasks run."""
+_ITERATION_SECONDS: Final = 0.002
+"""The time in one iteration of the event loop after which a client's steps queue, and start one in each iteration.
+
+Every request needs many iterations, and so does the queue of new connections. The share of the CPU alone does not keep
+them short, because a client never reaches its share if the gateway gets only a part of a core.
+"""
+_WAITING_RESERVATION_BYTES: Final = 1 << 20
+_RESERVATION_RETRY_SECONDS: Final = 0.02
+_THREAD_THRESHOLD_BYTES: Final = 64 << 10
+
+
+class Budget:
+    """The shared resources of one gateway. An instance belongs to one event loop.
+
+    Args:
+        rate: The maximum number of requests per second for each client, or 0.0 for no limit.
+    """
+
+    def __init__(self, rate: float = 0.0) -> None:
+        self.seconds_per_request = 1 / rate if rate else 0.0
+        self.requests = Pool("the gateway's requests in flight", limits.HTTP_REQUESTS, "requests")
+        self.memory = Pool("the gateway's memory", limits.HTTP_MEMORY_BYTES, "bytes")
+        self.event_streams = Pool("the gateway's event streams", limits.HTTP_STREAMS, "streams")
+        self.hrana_streams = Pool("the gateway's libSQL connections", limits.HRANA_STREAMS, "connections")
+        self.transfers = Pool("the gateway's imports and exports", limits.HTTP_TRANSFERS, "transfers")
+        self.disk = Pool("the gateway's disk for imports and exports", limits.HTTP_SPOOL_BYTES, "bytes")
+        self.paused_clients = 0
+        self._clients: OrderedDict[str, Client] = OrderedDict()
+        self._last_client: Client | None = None
+        self._last_switch_at = -math.inf
+
+    def client(self, name: str) -> Client:
+        """Return the client with this name. Forgetting an old client forgives its debts, but not what it holds."""
+        if (client := self._clients.get(name)) is None:
+            client = self._clients[name] = Client(self, name)
+            if len(self._clients) > limits.HTTP_CLIENTS:
+                self._clients.popitem(last=False)
+        self._clients.move_to_end(name)
+        return client
+
+    def cpu_share(self, client: Client, now: float) -> float:
+        """Return the part of the event loop's time that a client may use, and note that the client is active."""
+        if client is not self._last_client:
+            self._last_client, self._last_switch_at = client, now
+        return 1 / (2 + self.paused_clients) if self.is_contended(now) else _SHARE_OF_ONLY_CLIENT
+
+    def is_contended(self, now: float) -> bool:
+        """Return whether more than one client is active."""
+        return now - self._last_switch_at <= _ACTIVE_SECONDS
+
+
+class Client:
+    """One client's use of time. A client that has used more than its share of the CPU waits, and nobody else does.
+
+    Attributes:
+        name: The client's key in the pools.
+        exports: Limits the exports that run at a time. Their threads compete with the event loop for the GIL.
+    """
+
+    def __init__(self, budget: Budget, name: str) -> None:
+        self.budget, self.name = budget, name
+        self.exports = asyncio.Semaphore(limits.HTTP_CLIENT_EXPORTS)
+        self._cpu = Meter(_CPU_BURST_SECONDS)
+        self._rate = Meter(max(0.0, _RATE_BURST_SECONDS - budget.seconds_per_request))
+        self._rejections = Meter(_REJECTION_BURST_SECONDS)
+        self._paused, self._thread, self._reserving = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
+        self._slice_began = math.inf
+        self._iteration_seconds = 0.0
+
+    def count_request(self) -> float:
+        """Count a request against the rate limit and return 0.0, or return the seconds until one is allowed."""
+        now = monotonic()
+        if not (wait := self._rate.wait_seconds(now)):
+            self._rate.spend(now, self.budget.seconds_per_request)
+        return wait
+
+    def count_rejection(self) -> float:
+        """Count a rejection, and return the seconds by which to delay it.
+
+        Rejections take time too, and the delay slows down a client that sends its next request at once.
+        """
+        now = monotonic()
+        if (wait := self._rejections.wait_seconds(now)) < _MAX_REJECTION_DELAY_SECONDS:
+            self._rejections.spend(now, _SECONDS_PER_REJECTION)
+        return wait
+
+    def charge(self, seconds: float) -> None:
+        """Count CPU time that the gateway has just used for this client."""
+        now = monotonic()
+        self._cpu.spend(now - seconds, seconds / self.budget.cpu_share(self, now))
+
+    def metered(self, work: Coroutine[Any, Any, ResultT]) -> Coroutine[Any, Any, ResultT]:
+        """Return a coroutine that runs `work`, and charges its time on the event loop to this client."""
+        return _MeteredCoroutine(work, self)
+
+    async def pause(self) -> None:
+        """Let other tasks run if this one has run for long, and wait until the client is within its share of the CPU.
+
+        Call this directly before a step that may take time. The client's waiting steps then start one at a time.
+        Raise `Overloaded` if the wait takes too long.
+        """
+        if thread_time() - self._slice_began > _SLICE_SECONDS:
+            await asyncio.sleep(0)
+        now = monotonic()
+        must_yield = self._iteration_seconds > _ITERATION_SECONDS and self.budget.is_contended(now)
+        if must_yield or self._cpu.wait_seconds(now) or self._paused.locked():
+            async with _deadline_for_turn(), self._paused:
+                if must_yield:
+                    await asyncio.sleep(0)
+                while seconds := self._cpu.wait_seconds(monotonic()):
+                    self.budget.paused_clients += 1
+                    try:
+                        await asyncio.sleep(seconds)
+                    finally:
+                        self.budget.paused_clients -= 1
+
+    async def reserve(self, memory: Hold, size_bytes: int) -> None:
+        """Grow a hold for a body. A large one waits until it fits, because the server also receives a refused body.
+
+        Raise the errors of `Hold.grow` and of `pause`.
+        """
+        if size_bytes <= _WAITING_RESERVATION_BYTES:
+            memory.grow(size_bytes)
+            return
+        async with _deadline_for_turn("memory"), self._reserving:
+            while True:
+                with suppress(Overloaded):
+                    memory.grow(size_bytes)
+                    return
+                await asyncio.sleep(_RESERVATION_RETRY_SECONDS)
+
+    async def run(self, job: Callable[[], ResultT], size_bytes: int) -> ResultT:
+        """Call `job`, which handles this many bytes. A large job runs on a thread. Raise the error of `pause`."""
+        return job() if size_bytes <= _THREAD_THRESHOLD_BYTES else await self.run_on_thread(job)
+
+    async def run_on_thread(self, job: Callable[[], ResultT]) -> ResultT:
+        """Call `job` on a thread, and charge its time. A client has one thread at a time. See `pause` for the error."""
+        cpu_seconds = 0.0
+
+        def measured() -> ResultT:
+            nonlocal cpu_seconds
+            began = thread_time()
+            try:
+                return job()
+            finally:
+                cpu_seconds = thread_time() - began
+
+        async with _deadline_for_turn():
+            await self._thread.acquire()
+        try:
+            await self.pause()
+            return await asyncio.to_thread(measured)
+        finally:
+            self._thread.release()
+            self.charge(cpu_seconds)
+
+    def _end_slice(self, seconds: float) -> None:
+        self._slice_began = math.inf
+        if not self._iteration_seconds:
+            asyncio.get_running_loop().call_soon(self._begin_iteration)
+        self._iteration_seconds += seconds
+        self.charge(seconds)
+
+    def _begin_iteration(self) -> None:
+        self._iteration_seconds = 0.0
+
+
+@asynccontextmanager
+async def _deadline_for_turn(resource: str = "time") -> AsyncGenerator[None]:
+    try:
+        async with asyncio.timeout(limits.HTTP_TURN_SECONDS):
+            yield
+    except TimeoutError:
+        what = f"this client waited {limits.HTTP_TURN_SECONDS:g} s for its share of the gateway's {resource}"
+        raise Overloaded(what, 0, "Send fewer or smaller requests.") from None
+
+
+class _MeteredCoroutine(Coroutine[Any, Any, ResultT]):
+    """Times each slice of a coroutine, so that no code on a request's path runs for free.
+
+    It counts CPU time. Wall time would charge a modest client for the time that others held the GIL or the core.
+    """
+
+    def __init__(self, work: Coroutine[Any, Any, ResultT], client: Client) -> None:
+        self._work, self._client = work, client
+
+    def __await__(self) -> Generator[Any, Any, ResultT]:
+        return self
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return self._run_slice(self._work.send, None)
+
+    def send(self, value: Any) -> Any:
+        return self._run_slice(self._work.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._run_slice(self._work.throw, *error)
+
+    def close(self) -> None:
+        self._work.close()
+
+    def _run_slice(self, resume: Callable[..., Any], *arguments: Any) -> Any:
+        client = self._client
+        client._slice_began = began = thread_time()
+        try:
+            return resume(*arguments)
+        finally:
+            client._end_slice(thread_time() - began)
+
+
+class Ticket:
+    """What one admitted request holds of its client's budget.
+
+    Attributes:
+        who: The authorizer's name for the client, or "" if it does not know the client.
+        slot: The request's place among the requests in flight, or among the event streams.
+        memory: The memory of the request's body and of its results.
+    """
+
+    def __init__(self, client: Client, who: str) -> None:
+        self.client, self.who = client, who
+        self.slot = Hold(client.budget.requests, client.name)
+        self.memory = Hold(client.budget.memory, client.name)
+
+    @asynccontextmanager
+    async def waiting_for_client(self, seconds: float) -> AsyncGenerator[None]:
+        """Limit a wait for the client to send or to read. Raise `TimeoutError` earlier if others need the memory."""
+        is_evicted = False
+
+        def evict(force: bool) -> bool:
+            nonlocal is_evicted
+            if force and not timeout.expired():
+                is_evicted = True
+                timeout.reschedule(0)
+            return force
+
+        async with asyncio.timeout(seconds) as timeout:
+            self.memory.evict = evict
+            try:
+                yield
+            finally:
+                self.memory.evict = None
+        if is_evicted:
+            raise TimeoutError
+
+    def move_to(self, pool: Pool) -> None:
+        """Count the request in another pool. Raise `Overloaded` if the client has no room there."""
+        slot = pool.take(self.client.name)
+        self.slot.release()
+        self.slot = slot
+
+    def pass_to(self, client: Client) -> None:
+        """Count the request for another client, before it has used memory. Raise the error of `move_to`."""
+        self.client, self.memory = client, Hold(client.budget.memory, client.name)
+        self.move_to(client.budget.requests)
+
+    def close(self) -> None:
+        """Release everything."""
+        self.slot.release()
+        self.memory.release()
+
+
+def ticket_of(scope: Scope) -> Ticket:
+    """Return the ticket that `AdmissionMiddleware` gave a request."""
+    ticket: Ticket = scope[TICKET_KEY]
+    return ticket

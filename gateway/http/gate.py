@@ -1,0 +1,161 @@
+"""Admission control for the HTTP API: identifies each client, and admits its requests within its budget."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import closing
+from typing import Final
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from raylite.gateway.http.budget import TICKET_KEY, Budget, Client, Ticket
+from raylite.gateway.http.envelope import CODE_GENERIC_FAILURE, OUTCOME_UNKNOWN_HTTP_STATUS
+from raylite.gateway.http.event_source import is_event_source_request, send_retryable_errors_as_events
+from raylite.gateway.http.origins import browser_refusal
+from raylite.gateway.http.ports import Authorizer, identify
+from raylite.policies.shares import Pool
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, Overloaded
+from raylite.protocol.hrana.errors import REJECTED_CODE
+
+_OVERLOADED_PREFIX: Final = "D1 DB is overloaded. Too many requests queued"
+"""Cloudflare D1's documentation tells programs to retry on this text."""
+_RESPONSE_CHUNK_BYTES: Final = 64 << 10
+_GATEWAY_STOPPED_MESSAGE: Final = (
+    "the gateway stopped while the request was in flight. A write may or may not have taken effect. "
+    "Check whether it did before you retry the request."
+)
+_RATE_LIMITED_MESSAGE: Final = (
+    "this client has exceeded the gateway's rate limit. Nothing was run. Try again later."
+)
+
+
+class AdmissionMiddleware:
+    """ASGI middleware that rejects a request, or gives it a `Ticket` and charges its time to its client.
+
+    A client is the name that the authorizer gives it, or else its address. `/health` is always admitted.
+
+    A browser's request from a page of another site is rejected. On a gateway without tokens, such a page
+    could otherwise run queries without its user's knowledge.
+
+    The body of a rejection has the fields of the binding's protocol, of Cloudflare's API and of Hrana.
+
+    Args:
+        application: The ASGI application to protect.
+        authorizer: Identifies the clients.
+        rate: The maximum number of requests per second for each client, or 0.0 for no limit.
+        local: Whether the gateway runs without tokens. A request must then name a loopback host, and must not
+            come from a page of another origin.
+        allowed_origins: The origins whose pages are admitted nevertheless.
+    """
+
+    def __init__(
+        self,
+        application: ASGIApp,
+        authorizer: Authorizer,
+        rate: float = 0.0,
+        *,
+        local: bool = False,
+        allowed_origins: Collection[str] = (),
+    ) -> None:
+        self.budget = Budget(rate)
+        self._application, self._authorizer = application, authorizer
+        self._is_loopback_only, self._allowed_origins = local, allowed_origins
+        self._unidentified = Pool(
+            "the gateway's requests that wait for a login", limits.HTTP_REQUESTS, "requests"
+        )
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Reject the request, or pass it to the application."""
+        if scope["type"] != "http":
+            await self._application(scope, receive, send)
+            return
+        if is_event_source_request(scope):
+            send = send_retryable_errors_as_events(send)
+        request = Request(scope)
+        if refusal := browser_refusal(request.headers, self._allowed_origins, local=self._is_loopback_only):
+            await _rejection_response(403, refusal)(scope, receive, send)
+            return
+        if scope["path"] == "/health":
+            await self._application(scope, receive, send)
+            return
+        address, headers = request.client.host if request.client else "", request.headers
+        try:
+            with self._unidentified.take(headers.get("authorization") or headers.get("cookie") or address):
+                who = await identify(self._authorizer, request)
+        except Error as error:
+            await _rejection_response(429 if isinstance(error, Overloaded) else 503, str(error), 1.0)(
+                scope, receive, send
+            )
+            return
+        client = self.budget.client(f"client {who}" if who else f"address {address}")
+        await client.metered(self._admit(client, who, scope, receive, send))
+
+    async def _admit(self, client: Client, who: str, scope: Scope, receive: Receive, send: Send) -> None:
+        ticket = Ticket(client, who)
+        with closing(ticket):
+            try:
+                ticket.slot.grow(1)
+                if not (wait := client.count_request()):
+                    await client.pause()
+            except Overloaded as error:
+                text = f"{_OVERLOADED_PREFIX}: {error.summary}. Nothing was run. Try again."
+                rejection = _rejection_response(503, text, 1.0)
+            else:
+                if not wait:
+                    await self._serve(ticket, scope, receive, send)
+                    return
+                rejection = _rejection_response(429, _RATE_LIMITED_MESSAGE, wait)
+        await asyncio.sleep(client.count_rejection())
+        await rejection(scope, receive, send)
+
+    async def _serve(self, ticket: Ticket, scope: Scope, receive: Receive, send: Send) -> None:
+        has_begun = False
+
+        async def send_in_parts(message: Message) -> None:
+            """Send a message. Before each part of a body, the server waits until the client has read earlier ones."""
+            nonlocal has_begun
+            if message.get("status") == 429:
+                await asyncio.sleep(ticket.client.count_rejection())
+            body: bytes = message.get("body", b"")
+            uncounted = max(0, len(body) - ticket.memory.amount)
+            ticket.memory.add(uncounted)
+            for at in range(0, len(body) or 1, _RESPONSE_CHUNK_BYTES):
+                part, end = message, at + _RESPONSE_CHUNK_BYTES
+                if len(body) > _RESPONSE_CHUNK_BYTES:
+                    has_more = end < len(body) or message.get("more_body", False)
+                    part = {"type": message["type"], "body": body[at:end], "more_body": has_more}
+                async with ticket.waiting_for_client(limits.HTTP_SENDING_SECONDS):
+                    await send(part)
+                has_begun = True
+            ticket.memory.add(-uncounted)
+
+        try:
+            await self._application({**scope, TICKET_KEY: ticket}, receive, send_in_parts)
+        except TimeoutError:  # The client stopped reading. uvicorn closes the connection.
+            return
+        # The server is stopping. It would respond with 500, which clients retry.
+        except asyncio.CancelledError:
+            if has_begun:
+                raise
+            await _rejection_response(OUTCOME_UNKNOWN_HTTP_STATUS, _GATEWAY_STOPPED_MESSAGE)(
+                scope, receive, send
+            )
+
+
+def _rejection_response(status: int, text: str, seconds: float = 0.0) -> Response:
+    content = {
+        "success": False,
+        "error": text,
+        "message": text,
+        "code": "OUTCOME_UNKNOWN" if status == OUTCOME_UNKNOWN_HTTP_STATUS else REJECTED_CODE,
+        "result": None,
+        "errors": [{"code": CODE_GENERIC_FAILURE, "message": text}],
+        "messages": [],
+    }
+    headers = {"retry-after": f"{max(1, round(seconds))}"} if seconds else {}
+    return Response(msgspec.json.encode(content), status, headers, "application/json")

@@ -1,0 +1,135 @@
+"""The `query` and `raw` endpoints, which run statements in one transaction and return a result for each."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Annotated, Final
+
+from fastapi import Header
+from starlette.requests import Request
+from starlette.responses import Response
+
+from raylite.gateway.http.access import Operation
+from raylite.gateway.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
+from raylite.gateway.http.envelope import Answered, error_response, success_response
+from raylite.gateway.http.error_text import InvalidQueryRequest, query_error_text
+from raylite.gateway.http.guard import access_of
+from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner
+from raylite.gateway.http.models import (
+    AccountIdParameter,
+    Batch,
+    DatabaseNameOrIdParameter,
+    QueryResult,
+    RawResult,
+    Sql,
+)
+from raylite.gateway.http.ports import DatabaseFinder
+from raylite.gateway.http.reading import (
+    bearer_token,
+    cancel_on_disconnect,
+    normalize_database_name_or_id,
+)
+from raylite.gateway.http.request_session import (
+    ROWS_AND_COLUMNS_FORMAT,
+    HttpRequestDatabaseSession,
+    encode_d1_results,
+)
+from raylite.gateway.http.requests import SqlWithParams, StatementGroup, split_into_statement_groups
+from raylite.protocol.errors import Error, NotAllowed
+
+BOOKMARK_HEADER: Final = "x-d1-bookmark"
+
+SessionBookmarkHeader = Annotated[
+    str | None,
+    Header(
+        alias=BOOKMARK_HEADER,
+        description="Runs the query in a session. Send `first-primary`, `first-unconstrained`, or a bookmark from an "
+        "earlier response. The response has the session's new bookmark in the same header. Without this header, the "
+        "query runs on the primary.",
+    ),
+]
+
+
+class QueryRoutes:
+    """The `query` and `raw` endpoints."""
+
+    def __init__(self, databases: DatabaseFinder) -> None:
+        self._database_finder = databases
+        self._leftover_pragmas = LeftoverPragmas()
+
+    def register(self, endpoints: EndpointRegistry) -> None:
+        """Register the `query` and `raw` endpoints."""
+        endpoints.add(
+            "POST", f"{DATABASE_URL_PATH}/query", self.query, Operation.QUERY, Answered[list[QueryResult]]
+        )
+        endpoints.add(
+            "POST", f"{DATABASE_URL_PATH}/raw", self.raw, Operation.QUERY, Answered[list[RawResult]]
+        )
+
+    async def query(
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        body: Sql | Batch,
+        session: SessionBookmarkHeader = None,
+    ) -> Response:
+        """Run SQL and return each row as an object.
+
+        All statements run in one transaction, and the response has one result for each statement.
+        Reads require the `read` scope, and writes require the `write` scope.
+        """
+        return await self._run_statements(request, database, body, session, "")
+
+    async def raw(
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        body: Sql | Batch,
+        session: SessionBookmarkHeader = None,
+    ) -> Response:
+        """Run SQL and return each row as an array.
+
+        All statements run in one transaction, and the response has one result for each statement.
+        Reads require the `read` scope, and writes require the `write` scope.
+        """
+        return await self._run_statements(request, database, body, session, ROWS_AND_COLUMNS_FORMAT)
+
+    async def _run_statements(
+        self, request: Request, database: str, body: Sql | Batch, session: str | None, results_format: str
+    ) -> Response:
+        access = access_of(request)
+        target = await self._database_finder.find_query_target(normalize_database_name_or_id(database))
+        sent = body.batch if isinstance(body, Batch) else [body]
+        owner = Owner(target.database_id, (bearer_token(request), access.ticket.who), access.may_write)
+        groups = await access.ticket.client.run(
+            partial(_split_into_single_statements, sent), len(await request.body())
+        )
+        statements = self._leftover_pragmas.carry(owner, tuple([one.statements[0] for one in groups]))
+        groups = [StatementGroup((one,)) for one in statements]
+        request_session = HttpRequestDatabaseSession(target, session, may_write=access.may_write)
+        try:
+            asked = await cancel_on_disconnect(request, request_session.run(groups))
+            results = await encode_d1_results(access.ticket, asked, groups, results_format)
+        except NotAllowed as error:
+            return error_response(
+                InvalidQueryRequest(query_error_text(error)), _bookmark_headers(request_session)
+            )
+        except Error as error:
+            return error_response(error, _bookmark_headers(request_session))
+        return success_response(results, _bookmark_headers(request_session))
+
+
+def _split_into_single_statements(sent: Sequence[Sql]) -> list[StatementGroup]:
+    """Split the request's SQL into a `StatementGroup` for each statement, so that each gets its own result.
+
+    Raises `InvalidQueryRequest` if the SQL or its parameters break Cloudflare D1's rules or exceed a limit.
+    """
+    groups = split_into_statement_groups([SqlWithParams(one.sql, one.params) for one in sent])
+    return [StatementGroup((statement,)) for group in groups for statement in group.statements]
+
+
+def _bookmark_headers(request_session: HttpRequestDatabaseSession) -> dict[str, str]:
+    return {BOOKMARK_HEADER: request_session.bookmark} if request_session.bookmark else {}

@@ -1,0 +1,260 @@
+"""Reads the parts of an HTTP request: its token, its database, and its body, with limits on size and time.
+
+Cloudflare's routes write a database id of 32 hex digits as a UUID.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, Coroutine, Generator
+from contextlib import contextmanager
+from functools import partial
+from itertools import pairwise
+from typing import Any, Final, TypeVar
+
+from starlette.requests import ClientDisconnect, Request
+
+from raylite.gateway.http.budget import ticket_of
+from raylite.gateway.http.json_bodies import JsonShape
+from raylite.protocol import limits
+from raylite.protocol.errors import InvalidName, LimitExceeded, Overloaded, ParameterError
+from raylite.protocol.names import checked_database_name
+
+ResultT = TypeVar("ResultT")
+_COPIES_OF_BODY: Final = 3
+"""A body's text is in memory as it arrived, as decoded strings, and in the query that the gateway sends."""
+_LIKELY_BYTES_PER_BODY_BYTE: Final = 8
+_BYTES_PER_JSON_ITEM: Final = 48
+_BYTES_PER_CONTAINER: Final = 512
+"""More than a list or dict needs, because each garbage collection blocks the event loop to visit all of them."""
+_RECEIVING_SECONDS_PER_BYTE: Final = 2e-9
+"""An estimate of the server's time outside the application. The server also receives a body that is refused."""
+_UNMEASURED_BODY_BYTES: Final = 4 << 10
+"""The size up to which a body is assumed to have as many items as it could."""
+_MEASURED_BLOCK_BYTES: Final = 64 << 10
+_SMALL_PART_BYTES: Final = 4 << 10
+
+
+class RejectedRequest(Exception):
+    """An error that ends a request with an HTTP status before it reaches a database.
+
+    `api_error_code` is the error code of Cloudflare's API. With 0, the code follows from the status.
+    """
+
+    def __init__(self, http_status: int, error_message: str, api_error_code: int = 0) -> None:
+        super().__init__(http_status, error_message, api_error_code)
+        self.http_status, self.error_message, self.api_error_code = http_status, error_message, api_error_code
+
+
+def bearer_token(request: Request) -> str:
+    """Return the bearer token of the Authorization header, or "" if there is none."""
+    kind, _, token = request.headers.get("authorization", "").partition(" ")
+    return token.strip() if kind.lower() == "bearer" else ""
+
+
+@contextmanager
+def rejecting(http_status: int) -> Generator[None]:
+    """Turn the budget's errors into `RejectedRequest`. Use this only before any part of the request has run."""
+    try:
+        yield
+    except Overloaded as error:
+        raise RejectedRequest(http_status, f"{error.summary}. Nothing was run. {error.advice}") from None
+    except LimitExceeded as error:
+        raise RejectedRequest(413, f"{error.summary}. Nothing was run. {error.advice}") from None
+
+
+def external_base_url(request: Request) -> str:
+    """Return the gateway's URL as the client sees it.
+
+    A proxy that terminates TLS sets `X-Forwarded-Proto`. It may run on any machine, so the header is always
+    used.
+    """
+    scheme = request.headers.get("x-forwarded-proto", "")
+    # `base_url` alone leaves out the path at which the application is mounted.
+    base = request.base_url.replace(path=request.scope.get("root_path", "").rstrip("/") + "/")
+    return str(base.replace(scheme=scheme) if scheme in ("http", "https") else base)
+
+
+async def read_body(request: Request, max_body_bytes: int, *, has_typed_values: bool = False) -> bytes:
+    """Return the whole JSON body, once the client has the memory and the time to decode it.
+
+    `has_typed_values` means that the body is decoded into Hrana's messages, whose values need little memory.
+
+    Raises `RejectedRequest` if it exceeds `max_body_bytes` or the client's share, is too slow or is incomplete.
+    """
+    ticket, declared = ticket_of(request.scope), request.headers.get("content-length", "")
+    announced = int(declared) if declared.isdecimal() and len(declared) < 20 else 0
+    if announced > max_body_bytes:
+        raise _body_too_large_error(max_body_bytes)
+    client, memory = ticket.client, ticket.memory
+    with rejecting(503):
+        # Reserve the likely need at once, or several large bodies could each get half way and then be refused.
+        likely = min(_LIKELY_BYTES_PER_BODY_BYTE * announced, client.budget.memory.capacity * 7 // 16)
+        try:
+            await client.reserve(memory, likely)
+        finally:
+            client.charge(_RECEIVING_SECONDS_PER_BYTE * announced)
+        body = await _receive_body(request, max_body_bytes)
+        containers, items = 0, len(body) // 2
+        if len(body) > _UNMEASURED_BODY_BYTES:
+            shape = JsonShape()
+            for at in range(0, len(body), _MEASURED_BLOCK_BYTES):
+                await client.pause()
+                shape.feed(body[at : at + _MEASURED_BLOCK_BYTES])
+            if shape.containers > (most := max_body_bytes // limits.HTTP_BODY_BYTES_PER_CONTAINER):
+                raise LimitExceeded("the request body", shape.containers, most, "arrays and objects")
+            containers, items = shape.containers - shape.typed_values * has_typed_values, shape.items
+        needed = (
+            _COPIES_OF_BODY * len(body) + _BYTES_PER_JSON_ITEM * items + _BYTES_PER_CONTAINER * containers
+        )
+        memory.release()
+        memory.grow(needed)
+        await client.pause()
+    return body
+
+
+async def _receive_body(request: Request, max_body_bytes: int) -> bytes:
+    ticket, parts, size = ticket_of(request.scope), list[bytes](), 0
+    try:
+        async with ticket.waiting_for_client(limits.HTTP_BODY_SECONDS):
+            async for part in request.stream():
+                size += len(part)
+                if size > max_body_bytes:
+                    raise _body_too_large_error(max_body_bytes)
+                if (missing := _COPIES_OF_BODY * size - ticket.memory.amount) > 0:
+                    ticket.memory.grow(missing)
+                if parts and len(parts[-1]) < _SMALL_PART_BYTES:
+                    parts[-1] += part
+                else:
+                    parts.append(part)
+        return await ticket.client.run(partial(b"".join, parts), size)
+    except TimeoutError:
+        raise _body_timeout_error() from None
+    except ClientDisconnect:
+        raise _incomplete_body_error() from None
+    finally:
+        parts.clear()
+
+
+async def cancel_on_disconnect(request: Request, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    """Await `work` and return its result, but cancel it if the HTTP client disconnects.
+
+    Disconnects are watched for only after `LONG_QUERY_SECONDS`. The request body must have been read.
+    After a disconnect, this raises `RejectedRequest`, whose response no client receives.
+    """
+    working = asyncio.create_task(ticket_of(request.scope).client.metered(work))
+    disconnect: asyncio.Task[None] | None = None
+    try:
+        await asyncio.wait((working,), timeout=limits.LONG_QUERY_SECONDS)
+        if not working.done():
+            disconnect = asyncio.create_task(wait_for_disconnect(request))
+            await asyncio.wait((working, disconnect), return_when=asyncio.FIRST_COMPLETED)
+            if not working.done():
+                raise RejectedRequest(499, "the client disconnected")
+        return working.result()
+    finally:
+        for task in (working, disconnect):
+            if task is not None and not task.done():
+                task.cancel()
+                await asyncio.wait((task,))
+
+
+async def wait_for_disconnect(request: Request) -> None:
+    """Return once the client has disconnected. The body must have been read."""
+    while (await request.receive())["type"] != "http.disconnect":
+        pass
+
+
+async def stream_body(request: Request, max_body_bytes: int) -> AsyncGenerator[bytes]:
+    """Yield the request body as it arrives.
+
+    Raises `RejectedRequest` if it exceeds `max_body_bytes`, stalls or is incomplete.
+    """
+    stream, size = request.stream(), 0
+    while True:
+        part = await _read_next_body_part(stream)
+        if part is None:
+            return
+        size += len(part)
+        if size > max_body_bytes:
+            raise _body_too_large_error(max_body_bytes)
+        yield part
+
+
+async def coalesce_byte_chunks(parts: AsyncGenerator[bytes], size: int) -> AsyncGenerator[bytes]:
+    """Regroup a byte stream into blocks of at least `size` bytes. The last block can be smaller."""
+    block = bytearray()
+    async for part in parts:
+        block += part
+        if len(block) >= size:
+            yield bytes(block)
+            block.clear()
+    if block:
+        yield bytes(block)
+
+
+async def _read_next_body_part(stream: AsyncGenerator[bytes]) -> bytes | None:
+    try:
+        async with asyncio.timeout(limits.HTTP_BODY_SECONDS):
+            return await anext(stream, None)
+    except TimeoutError:
+        raise _body_timeout_error() from None
+    except ClientDisconnect:
+        raise _incomplete_body_error() from None
+
+
+def _body_too_large_error(max_body_bytes: int) -> RejectedRequest:
+    return RejectedRequest(
+        413, f"the request body is over the limit of {max_body_bytes:,} bytes. Nothing was run."
+    )
+
+
+def _incomplete_body_error() -> RejectedRequest:
+    return RejectedRequest(
+        400, "the client disconnected before it sent the whole request body. Nothing was run."
+    )
+
+
+def _body_timeout_error() -> RejectedRequest:
+    return RejectedRequest(
+        408,
+        f"timed out after {limits.HTTP_BODY_SECONDS:g} s waiting for the request body. Nothing was run. Try again.",
+    )
+
+
+_UUID_PATTERN: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_DATABASE_ID_PATTERN: Final = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
+_UUID_GROUP_OFFSETS: Final = (0, 8, 12, 16, 20, 32)
+
+
+def format_database_uuid(database_id: str) -> str:
+    """Format a database id as a UUID, as Cloudflare's routes show it."""
+    return "-".join(database_id[begin:end] for begin, end in pairwise(_UUID_GROUP_OFFSETS))
+
+
+def normalize_database_name_or_id(text: str) -> str:
+    """Convert a database id, with or without UUID dashes, to 32 lowercase hexadecimal digits.
+
+    Any other text is taken to be a database name, and is returned unchanged.
+    """
+    return text.replace("-", "").lower() if _is_database_id(text) else text
+
+
+def checked_new_database_name(text: str) -> str:
+    """Validate and return the name of a new database.
+
+    Raises `ParameterError` if the name is invalid or looks like a database id.
+    """
+    if _is_database_id(text):
+        raise ParameterError(
+            f"{text!r} is not a valid database name, because it has the form of a database id"
+        )
+    try:
+        return checked_database_name(text)
+    except InvalidName as error:
+        raise ParameterError(error.summary) from error
+
+
+def _is_database_id(text: str) -> bool:
+    return bool(_UUID_PATTERN.fullmatch(text) or _DATABASE_ID_PATTERN.fullmatch(text))

@@ -1,0 +1,179 @@
+"""Runs one HTTP request's statements in a database session, and formats the results as Cloudflare D1 does."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+from typing import Final
+
+import msgspec
+
+from raylite.client.execution.cursors import RowBatch
+from raylite.client.execution.results import TimedQueryResponse
+from raylite.client.execution.session_order import SessionAsker
+from raylite.gateway.http.budget import Ticket
+from raylite.gateway.http.ports import TargetDatabase
+from raylite.gateway.http.requests import StatementGroup
+from raylite.gateway.http.results import EncodedJson, encode_results
+from raylite.policies.session import (
+    ALWAYS_PRIMARY_SESSION_STATE,
+    FIRST_PRIMARY,
+    SessionState,
+    initial_session_state,
+)
+from raylite.protocol import limits
+from raylite.protocol.query import Answer, Dialect, Mode, Rows, Statement, Value
+
+
+class HttpRequestDatabaseSession:
+    """The database session in which the statements of one HTTP request run.
+
+    Args:
+        target: The database.
+        constraint: Where reads may start: at a bookmark or later, on the primary (`first-primary`), or
+            on any replica (`first-unconstrained`). With None, all queries run on the primary.
+        may_write: Whether the client is allowed to write.
+
+    Raises:
+        BookmarkError: The constraint is invalid.
+    """
+
+    def __init__(self, target: TargetDatabase, constraint: str | None, *, may_write: bool = True) -> None:
+        self._has_session_header = constraint is not None
+        self._session_query_executor = open_session(target, constraint, Dialect.D1, may_write=may_write)
+
+    async def run(self, groups: Sequence[StatementGroup]) -> TimedQueryResponse:
+        """Run the request's statements atomically, and return the response. If one fails, raise its error.
+
+        A single statement runs without an explicit transaction, unless it may have SQLite's OR FAIL clause,
+        which would keep its partial changes after an error.
+        """
+        statements = tuple([statement for group in groups for statement in group.statements])
+        mode = (
+            Mode.RUN if len(statements) == 1 and not _may_have_or_fail_clause(statements[0]) else Mode.BATCH
+        )
+        return await self._session_query_executor.run_query(mode, statements, None)
+
+    @property
+    def bookmark(self) -> str:
+        """The bookmark to return to the HTTP client, or "" if the client sent no session header.
+
+        A failed query also advances it. If the outcome of a write in the session is unknown, this is
+        `first-primary`, so that the client's next request goes to the primary.
+        """
+        if not self._has_session_header:
+            return ""
+        return (
+            FIRST_PRIMARY if self._session_query_executor.doubts else self._session_query_executor.state.text
+        )
+
+
+def open_session(
+    target: TargetDatabase, constraint: str | None, dialect: Dialect, *, may_write: bool
+) -> SessionAsker:
+    """Open the database session in which one HTTP request's queries run, starting from the client's bookmark.
+
+    See `HttpRequestDatabaseSession` for the arguments and errors.
+    """
+    seconds = min(limits.D1_REQUEST_SECONDS, target.router.config.max_query_seconds)
+    state = _initial_session_state(constraint)
+    return SessionAsker(target.router, target.database_id, seconds, state, dialect, only_reads=not may_write)
+
+
+def _may_have_or_fail_clause(statement: Statement) -> bool:
+    """Return whether the statement may use SQLite's OR FAIL conflict clause.
+
+    After a failure, SQLite keeps the rows that such a statement has already changed, but Cloudflare D1 keeps none.
+    """
+    return "FAIL" in statement.sql.upper()
+
+
+def _initial_session_state(constraint: str | None) -> SessionState:
+    if constraint is None:
+        return ALWAYS_PRIMARY_SESSION_STATE
+    return initial_session_state(constraint.strip()) if constraint.strip() else initial_session_state()
+
+
+ROWS_AND_COLUMNS_FORMAT: Final = "ROWS_AND_COLUMNS"
+
+JsonValue = None | int | float | str | list[int] | msgspec.Raw
+_JSON_TEXT_BY_BYTE_VALUE: Final = [b"%d," % one for one in range(256)]
+_BLOB_TO_JSON_CHUNK_BYTES: Final = 64 << 10
+
+
+async def encode_d1_results(
+    ticket: Ticket,
+    asked: TimedQueryResponse,
+    groups: Sequence[StatementGroup],
+    results_format: str,
+    **extra_fields: object,
+) -> list[EncodedJson]:
+    """Encode a query's results as Cloudflare D1's JSON, with one result for each SQL string of the request.
+
+    Each string is a group of statements. A result has the rows of the group's last statement, and the summed changes of
+    all its statements. Raise the errors of `encode_results`.
+    """
+    results, has_arrays = asked.answer.results, results_format == ROWS_AND_COLUMNS_FORMAT
+    ends = [*accumulate(len(one.statements) for one in groups)]
+    first_by_last = {end - 1: begin for begin, end in pairwise([0, *ends])}
+    for index, one in enumerate(results):
+        if index not in first_by_last:
+            one.rows.clear()
+
+    def convert(result: Rows, rows: RowBatch) -> Sequence[object]:
+        cells = [[to_json_value(one) for one in row] for row in rows]
+        return cells if has_arrays else [dict(zip(result.columns, row, strict=True)) for row in cells]
+
+    def build(index: int, rows: object) -> object:
+        if index not in first_by_last:
+            return None
+        meta = _format_d1_result_metadata(
+            asked.answer, results[first_by_last[index] : index + 1], asked.attempts
+        )
+        table = {"columns": results[index].columns, "rows": rows} if has_arrays else rows
+        return {"success": True, "results": table, "meta": meta, **extra_fields}
+
+    encoded = await encode_results(ticket, results, convert, build)
+    return [encoded[index] for index in first_by_last]
+
+
+def d1_error_response_body(text: str) -> dict[str, object]:
+    """Return the response body for a failed statement or batch. Cloudflare's D1 binding reads only `error`."""
+    return {"success": False, "error": text}
+
+
+def to_json_value(value: Value) -> JsonValue:
+    """Return a SQLite value in its JSON form, in which a blob is an array of byte values.
+
+    A long blob is returned as pre-encoded JSON, because a Python list would need eight times the memory.
+    """
+    if not isinstance(value, bytes):
+        return value
+    if len(value) <= _BLOB_TO_JSON_CHUNK_BYTES:
+        return list(value)
+    text = bytearray(b"[")
+    for at in range(0, len(value), _BLOB_TO_JSON_CHUNK_BYTES):
+        text += b"".join(
+            [_JSON_TEXT_BY_BYTE_VALUE[one] for one in value[at : at + _BLOB_TO_JSON_CHUNK_BYTES]]
+        )
+    text[-1:] = b"]"
+    return msgspec.Raw(text)
+
+
+def _format_d1_result_metadata(answer: Answer, results: Sequence[Rows], attempts: int) -> dict[str, object]:
+    metas = [one.meta for one in results]
+    duration = sum(one.duration_ms for one in metas)
+    return {
+        "served_by": answer.served_by,
+        "served_by_region": answer.region.upper(),
+        "served_by_primary": answer.primary,
+        "timings": {"sql_duration_ms": duration},
+        "duration": duration,
+        "changes": sum(one.changes for one in metas),
+        "last_row_id": metas[-1].last_row_id,
+        "changed_db": any(one.changed_db for one in metas),
+        "size_after": metas[-1].size_after,
+        "rows_read": metas[-1].rows_read or 0,
+        "rows_written": metas[-1].rows_written or 0,
+        "total_attempts": attempts,
+    }

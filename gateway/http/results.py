@@ -1,0 +1,251 @@
+"""Encodes query results as JSON in small parts, within the client's share of the gateway's memory and time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
+from itertools import chain
+from operator import length_hint
+from typing import Final, NamedTuple
+
+import msgspec
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from raylite.client.execution.cursors import RowBatch
+from raylite.gateway.http.budget import Ticket, ticket_of
+from raylite.protocol.errors import Error, LimitExceeded, OutcomeUnknown, Overloaded
+from raylite.protocol.query import Rows
+
+_PART_VALUES: Final = 4096
+_PART_BYTES: Final = 64 << 10
+"""The most values, and the most bytes of text and blobs, in a part of several rows. It takes about a millisecond."""
+_BYTES_PER_VALUE: Final = 56
+"""The memory of a Python value and of the reference to it, without the content of a text or blob."""
+_COPIES_OF_CONTENT: Final = 2
+_PLACEHOLDER: Final = b"\0"
+"""Marks the place of `JsonParts` in encoded JSON, which otherwise escapes this byte."""
+
+Part = bytes | memoryview
+
+
+class JsonParts:
+    """Encoded JSON that stays in parts, because joining them would need their memory twice."""
+
+    def __init__(self, parts: list[Part]) -> None:
+        self.parts = parts
+
+
+EncodedJson = msgspec.Raw | JsonParts
+
+
+class RowRange(NamedTuple):
+    """Some rows of one result, with the size of their text and blobs."""
+
+    start: int
+    stop: int
+    content_bytes: int
+
+
+def encode_json(content: object) -> list[Part]:
+    """Encode content that may contain `JsonParts`, and return the parts of the whole."""
+    nested: list[JsonParts] = []
+
+    def mark(value: JsonParts) -> msgspec.Raw:
+        nested.append(value)
+        return msgspec.Raw(_PLACEHOLDER)
+
+    encoded = msgspec.json.encode(content, enc_hook=mark)
+    if not nested:
+        return [encoded]
+    first, *others = encoded.split(_PLACEHOLDER)
+    return [
+        first,
+        *chain.from_iterable((*one.parts, after) for one, after in zip(nested, others, strict=True)),
+    ]
+
+
+class JsonResponse(Response):
+    """A JSON response whose content may contain `JsonParts`. It frees each part once that is sent."""
+
+    media_type = "application/json"
+
+    def __init__(self, content: object, status: int = 200, headers: Mapping[str, str] | None = None) -> None:
+        self._parts = deque(encode_json(content))
+        self.status_code, self.background = status, None
+        self.init_headers({**(headers or {}), "content-length": str(sum(map(len, self._parts)))})
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send the response."""
+        try:
+            await send(
+                {"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers}
+            )
+            while True:
+                body, freed_bytes = self._take_block()
+                await send({"type": "http.response.body", "body": body, "more_body": bool(self._parts)})
+                if not self._parts:
+                    return
+                ticket_of(scope).memory.add(-freed_bytes)
+        finally:
+            self._parts.clear()
+
+    def _take_block(self) -> tuple[bytes, int]:
+        """Remove the next bytes to send. Also return the size of the parts that end in them, and so are freed."""
+        block: list[Part] = []
+        room, freed_bytes = _PART_BYTES, 0
+        while self._parts and room:
+            part = self._parts.popleft()
+            if len(part) > room:
+                view = memoryview(part)
+                self._parts.appendleft(view[room:])
+                part = view[:room]
+            else:
+                freed_bytes += memoryview(memoryview(part).obj).nbytes
+            block.append(part)
+            room -= len(part)
+        return b"".join(block), freed_bytes
+
+
+async def encode_results(
+    ticket: Ticket,
+    results: Sequence[Rows],
+    convert: Callable[[Rows, RowBatch], Sequence[object]],
+    build: Callable[[int, object], object],
+) -> list[EncodedJson]:
+    """Return the JSON of each result of one query. It counts as the request's memory. Large results lose their rows.
+
+    A small result is never refused, so a write that returns few rows always reports its success.
+
+    Args:
+        ticket: The request's ticket.
+        results: The results.
+        convert: Returns the JSON values for some rows of a result.
+        build: Returns the JSON value for the result with this index, given the value for its rows.
+
+    Raises:
+        LimitExceeded, Overloaded: The results do not fit the client's share, and the query changed nothing.
+        OutcomeUnknown: They do not fit, and the query changed something.
+    """
+    batches, column_count = [one.rows for one in results], sum(len(one.columns) for one in results)
+    if _is_small(batches, column_count):
+        small = [
+            msgspec.json.encode(build(index, convert(one, one.rows))) for index, one in enumerate(results)
+        ]
+        ticket.memory.add(sum(map(len, small)))
+        return [*map(msgspec.Raw, small)]
+
+    encoded: list[EncodedJson] = []
+    parts: list[Part] = []
+    before = ticket.memory.amount
+
+    def encode(index: int, rows: RowBatch) -> bytes:
+        return msgspec.json.encode(convert(results[index], rows))
+
+    try:
+        async with aclosing(encode_in_parts(ticket, batches, encode, column_count)) as arrays:
+            async for array in arrays:
+                if array is not None:
+                    ticket.memory.grow(len(array))
+                    parts += (b"," if parts else b"[", memoryview(array)[1:-1])
+                    continue
+                is_short = sum(map(len, parts)) <= _PART_BYTES
+                rows = (
+                    msgspec.Raw(b"".join(parts or [b"["]) + b"]") if is_short else JsonParts([*parts, b"]"])
+                )
+                whole = encode_json(build(len(encoded), rows))
+                ticket.memory.grow(sum(map(len, whole)) - sum(map(len, parts)))
+                encoded.append(JsonParts(whole) if len(whole) > 1 else msgspec.Raw(whole[0]))
+                parts.clear()
+    except (LimitExceeded, Overloaded) as error:
+        parts.clear()  # the error's traceback refers to these
+        encoded.clear()
+        ticket.memory.add(before - ticket.memory.amount)
+        raise dropped_rows_error(error, results) from None
+    return encoded
+
+
+def dropped_rows_error(error: Error, results: Sequence[Rows]) -> Error:
+    """Return the error for results that the gateway refuses. After a write, it must not say that nothing has run."""
+    if any(one.meta.changed_db or one.meta.changes for one in results):
+        return OutcomeUnknown("the gateway", f"the rows of a write were dropped, because {error.summary}")
+    return error
+
+
+async def encode_in_parts(
+    ticket: Ticket,
+    batches: Sequence[RowBatch],
+    encode: Callable[[int, RowBatch], bytes],
+    column_count: int = 0,
+) -> AsyncGenerator[bytes | None]:
+    """Yield `encode(index, rows)` for the parts of each batch, and None after each batch.
+
+    Unless they are few, the rows and `column_count` names count as the request's memory meanwhile, and the batches are
+    then emptied. Raise the errors of `Hold.grow` and `Client.pause`.
+    """
+    if _is_small(batches, column_count):
+        for index, rows in enumerate(batches):
+            if rows:
+                yield encode(index, rows)
+            yield None
+        return
+    client, memory, held = ticket.client, ticket.memory, 0
+
+    def hold(size_bytes: int) -> None:
+        nonlocal held
+        memory.grow(size_bytes)
+        held += size_bytes
+
+    try:
+        hold(_BYTES_PER_VALUE * (column_count + _count_objects(batches)))
+        ranges: list[list[RowRange]] = []
+        for rows in batches:  # no pause comes before all rows are counted, or they would wait uncounted
+            ranges.append([])
+            for one in _split(rows):
+                hold(_COPIES_OF_CONTENT * one.content_bytes)
+                ranges[-1].append(one)
+                if len(ranges[-1]) % 16 == 0:
+                    await asyncio.sleep(0)
+        for index, rows in enumerate(batches):
+            for start, stop, content_bytes in ranges[index]:
+                await client.pause()
+                yield await client.run(partial(encode, index, rows[start:stop]), content_bytes)
+            await client.pause()
+            yield None
+    finally:
+        memory.add(-held)
+        for rows in batches:  # otherwise reference cycles could keep them until a full collection
+            rows.clear()
+
+
+def _is_small(batches: Sequence[RowBatch], column_count: int) -> bool:
+    is_few = column_count + _count_objects(batches) <= _PART_VALUES
+    return is_few and sum(map(_content_bytes, batches)) <= _PART_BYTES
+
+
+def _count_objects(batches: Sequence[RowBatch]) -> int:
+    """Return the number of rows and values."""
+    return sum(map(len, batches)) + sum(map(len, chain.from_iterable(batches)))
+
+
+def _content_bytes(rows: RowBatch) -> int:
+    return sum(map(length_hint, chain.from_iterable(rows)))
+
+
+def _split(rows: RowBatch) -> Iterator[RowRange]:
+    """Divide rows into ranges that have a single row, or are within the limits of a part."""
+    step = max(1, _PART_VALUES // max(1, max(map(len, rows), default=1)))
+    for start in range(0, len(rows), step):
+        stop = min(start + step, len(rows))
+        if (size := _content_bytes(rows[start:stop])) > _PART_BYTES:
+            size = 0
+            for at in range(start, stop):
+                row_bytes = sum(map(length_hint, rows[at]))
+                if size and size + row_bytes > _PART_BYTES:
+                    yield RowRange(start, at, size)
+                    start, size = at, 0  # noqa: PLW2901
+                size += row_bytes
+        yield RowRange(start, stop, size)

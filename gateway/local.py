@@ -1,0 +1,70 @@
+"""`raylite serve --local`: a gateway and a whole system in one foreground process, without a Ray cluster."""
+
+from __future__ import annotations
+
+import hmac
+import signal
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import uvloop
+from msgspec.structs import replace
+
+from raylite.actors.cluster.gateways import GatewayOptions
+from raylite.client import api
+from raylite.client.regions import check_region_is_known
+from raylite.client.runtime import client_region
+from raylite.gateway.server import (
+    LISTEN_FAILURE_ADVICE,
+    HttpServer,
+    check_options,
+    open_listening_socket,
+)
+from raylite.protocol.errors import Unreachable
+from raylite.protocol.tokens import Scope
+
+
+class SingleTokenAuthorizer:
+    """Grants everything to one token. `raylite token create` cannot reach a system inside another process."""
+
+    def __init__(self, token: str) -> None:
+        self._token = token.encode()
+
+    async def check(self, token: str, scope: Scope, database: str) -> bool:
+        """Return whether the request has the token."""
+        return bool(await self.who(token))
+
+    async def who(self, token: str) -> str:
+        """Return the token's name for the audit log."""
+        return "local" if hmac.compare_digest(token.encode(), self._token) else ""
+
+
+def serve_locally(
+    options: GatewayOptions,
+    data_dir: Path,
+    token: str,
+    databases: Sequence[str],
+    on_ready: Callable[[], None],
+) -> None:
+    """Create the missing `databases`, and serve until SIGINT or SIGTERM."""
+
+    async def serve(bound: socket.socket) -> None:
+        settings = api.settings()
+        region = options.region or client_region(settings)
+        await check_region_is_known(settings, region)
+        server = HttpServer(replace(options, region=region), settings, SingleTokenAuthorizer(token))
+        await server.serve(bound, on_ready)
+
+    check_options(options)
+    signal.signal(
+        signal.SIGTERM, signal.default_int_handler
+    )  # uvicorn raises the signal again when it has stopped
+    try:
+        with open_listening_socket(options) as bound, api.local(data_dir), suppress(KeyboardInterrupt):
+            for name in databases:
+                api.connect(name, create=True)
+            uvloop.run(serve(bound))
+    except OSError as error:
+        raise Unreachable(f"cannot serve at {options.url}", str(error), LISTEN_FAILURE_ADVICE) from error

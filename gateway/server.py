@@ -1,0 +1,115 @@
+"""Serves the HTTP API with uvicorn, for the gateway actor and for `raylite serve --local`."""
+
+from __future__ import annotations
+
+import gc
+import ipaddress
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Final
+
+import uvicorn
+
+from raylite.actors.cluster.gateways import GatewayOptions
+from raylite.gateway.hosted import hosted
+from raylite.gateway.http.origins import checked_origins
+from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer
+from raylite.protocol import limits
+from raylite.protocol.errors import NotAllowed
+from raylite.protocol.system import Settings
+from raylite.runtime.platform.paths import node_data_directory
+
+_LISTEN_BACKLOG: Final = 2048
+_LISTENING_DESCRIPTORS: Final = 32
+"""In each iteration, uvloop accepts one connection from each descriptor of the listening socket.
+
+With only one descriptor, a busy gateway would leave a new connection for seconds behind another client's thousand.
+"""
+_GIL_SWITCH_SECONDS: Final = 0.0005
+"""While a thread works for one client, the event loop waits this long after each system call. The default is 5 ms."""
+LISTEN_FAILURE_ADVICE: Final = (
+    "Check that the address belongs to the gateway's node, that the port is free, "
+    "and that any TLS certificate and key are valid."
+)
+
+
+class HttpServer:
+    """One gateway's server. Without an `authorizer`, it checks the system's API tokens."""
+
+    def __init__(
+        self, options: GatewayOptions, settings: Settings, authorizer: Authorizer | None = None
+    ) -> None:
+        self._options, self._settings = options, settings
+        self._authorizer = AllowAllAuthorizer() if options.allows_unauthenticated else authorizer
+        self._uvicorn: uvicorn.Server | None = None
+
+    @property
+    def state(self) -> str:
+        """`starting`, `serving` or `draining`."""
+        if self._uvicorn is None:
+            return "starting"
+        return "draining" if self._uvicorn.should_exit else "serving"
+
+    def drain(self) -> bool:
+        """Make `serve` return after the requests in flight. Return False if the server has not started."""
+        if self._uvicorn is not None:
+            self._uvicorn.should_exit = True
+        return self._uvicorn is not None
+
+    async def serve(self, bound: socket.socket, on_ready: Callable[[], None]) -> None:
+        """Serve requests until the server is drained. Raise `OSError` if the TLS files are not valid."""
+        options, settings = self._options, self._settings
+        sys.setswitchinterval(_GIL_SWITCH_SECONDS)
+        data = node_data_directory(settings.data_dir, settings.simulated_region_names)
+        async with hosted(
+            settings,
+            options.region,
+            data / "gateways" / str(options.port),
+            rate=options.max_requests_per_second,
+            authorizer=self._authorizer,
+            is_stopping=lambda: self.state == "draining",
+            allow_origins=options.allowed_origins,
+        ) as application:
+            configuration = uvicorn.Config(
+                application,
+                lifespan="off",
+                log_config=None,
+                access_log=False,
+                ssl_certfile=options.certificate_path or None,
+                ssl_keyfile=options.private_key_path or None,
+                timeout_keep_alive=limits.HTTP_KEEPALIVE_SECONDS,
+                timeout_graceful_shutdown=limits.HTTP_SHUTDOWN_SECONDS,
+            )
+            configuration.load()
+            self._uvicorn = uvicorn.Server(configuration)
+            gc.freeze()  # a full collection would otherwise stall every client to visit all imported modules
+            with ExitStack() as stack:
+                copies = [stack.enter_context(bound.dup()) for _ in range(_LISTENING_DESCRIPTORS - 1)]
+                on_ready()
+                await self._uvicorn.serve(sockets=[bound, *copies])
+
+
+def check_options(options: GatewayOptions) -> None:
+    """Raise `Invalid` if an origin is malformed, or if strangers could connect without a token."""
+    checked_origins(options.allowed_origins, local=options.allows_unauthenticated)
+    if options.allows_unauthenticated and not is_loopback(options.host):
+        raise NotAllowed(
+            f"serving HTTP without tokens on the non-loopback address {options.host}",
+            "Use `--host 127.0.0.1`, or omit `--insecure`.",
+        )
+
+
+def open_listening_socket(options: GatewayOptions) -> socket.socket:
+    """Return a listening socket. Raise `OSError` if the address cannot be bound."""
+    family = socket.AF_INET6 if ":" in options.host else socket.AF_INET
+    return socket.create_server((options.host, options.port), family=family, backlog=_LISTEN_BACKLOG)
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach an address."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -1,0 +1,77 @@
+"""Opens DB-API connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raylite.client import api
+from raylite.client.sync import Database
+from raylite.integrations.dbapi import errors
+from raylite.integrations.dbapi.connection import (
+    DEFAULT_TIMEOUT_SECONDS,
+    LEGACY_TRANSACTION_CONTROL,
+    Connection,
+    resolve_timeout,
+)
+from raylite.integrations.dbapi.seen import Seen
+from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED
+
+
+def connect(
+    name: str | Database | None = None,
+    *,
+    region: str | None = None,
+    create: bool = False,
+    placement: str = "auto",
+    consistency: str = FIRST_UNCONSTRAINED,
+    timeout: float = DEFAULT_TIMEOUT_SECONDS,
+    seen: Seen | None = None,
+    isolation_level: str | None = "",
+    autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
+    factory: Callable[..., Connection] = Connection,
+    token: str | None = None,
+) -> Connection:
+    """Open a DB-API connection to a database.
+
+    For a name, `connect` calls `raylite.init` if this process is not yet connected to raylite.
+
+    Args:
+        name: The database's name or URL, or a `raylite.Database` handle. The default is `RAYLITE_URL`.
+        region: The client's region, as for `raylite.connect`. It is ignored if `name` is a handle.
+        create: Whether to create the database if it does not exist.
+        placement: Where a new database runs, as for `raylite.connect`.
+        consistency: `"first-unconstrained"`, `"first-primary"`, `"always-primary"` or a bookmark. See
+            `Database.with_session`.
+        timeout: The time limit for each statement, in seconds. A value below 1 is treated as 1. The default is the
+            `query_seconds` setting.
+        seen: A `Seen` object to share with other connections, so that the connections see each other's writes.
+        isolation_level: The initial value of `Connection.isolation_level`.
+        autocommit: The initial value of `Connection.autocommit`. True commits each statement separately.
+        factory: A subclass of `Connection` to instantiate.
+        token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
+
+    Raises:
+        OperationalError: The database does not exist, or raylite did not respond.
+        ProgrammingError: `name`, `region`, `placement` or `consistency` is invalid.
+
+    Example:
+        ```python
+        from raylite import dbapi
+
+        connection = dbapi.connect("shop")
+        with connection:  # commits at the end of the block
+            connection.execute("INSERT INTO orders (customer, qty) VALUES (?, ?)", ("linus", 2))
+        assert connection.execute("SELECT count(*) FROM orders").fetchone() == (3,)
+        connection.close()
+        ```
+    """
+    with errors.translate_to_dbapi_errors():
+        database = (
+            api.connect(name, create=create, region=region, placement=placement, token=token)
+            if name is None or isinstance(name, str)
+            else name
+        )
+        session = database.with_session(consistency)
+        made = factory(session, resolve_timeout(session, timeout), seen, isolation_level, autocommit)
+    made.is_current = consistency == FIRST_PRIMARY
+    return made

@@ -1,0 +1,121 @@
+"""The PRAGMAs that a DB-API connection handles itself, because it shares the server's SQLite connections."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raylite.actors.sqlite.pragmas import (
+    DEFER_FOREIGN_KEYS_PRAGMA,
+    FOREIGN_KEYS_PRAGMA,
+    Pragma,
+    is_pragma_value_on,
+    parse_pragma,
+)
+from raylite.integrations.dbapi import errors
+from raylite.protocol.query import Rows, StatementMeta, Value
+from raylite.protocol.sql.tokens import first_word
+
+_FIXED_PRAGMA_VALUES: Final[dict[str, Value]] = {
+    "journal_mode": "wal",
+    "synchronous": 2,
+    "read_uncommitted": 0,
+    "locking_mode": "normal",
+    "wal_autocheckpoint": 0,
+    "cache_size": -2000,
+    "temp_store": 0,
+    "mmap_size": 0,
+}
+"""The values of the PRAGMAs that raylite controls. Setting one of them changes nothing."""
+_PRAGMAS_RETURNING_NEW_VALUE: Final = ("journal_mode", "locking_mode", "wal_autocheckpoint", "mmap_size")
+_BOOLEAN_PRAGMAS: Final = (
+    "recursive_triggers",
+    "legacy_alter_table",
+    "ignore_check_constraints",
+    DEFER_FOREIGN_KEYS_PRAGMA,
+)
+"""The boolean PRAGMAs that a connection can turn on for its own transactions. They are off by default."""
+_EMPTY_STATEMENT_META: Final = StatementMeta(0.0, 0, 0, False, 0, 0, 0)
+
+
+class PragmaSettings:
+    """The PRAGMA settings of one DB-API connection.
+
+    The client keeps them, because the server's SQLite connections are shared between clients.
+
+    Attributes:
+        changed_pragma_sql_by_name: The statements that set the PRAGMAs with non-default values. They
+            run at the start of each transaction, with `foreign_keys` first.
+        is_like_case_sensitive: Whether `case_sensitive_like` is on.
+    """
+
+    def __init__(self) -> None:
+        self.changed_pragma_sql_by_name: dict[str, str] = {}
+        self.is_like_case_sensitive = False
+
+    def try_run_on_client(self, pragma: Pragma, *, in_transaction: bool) -> Rows | None:
+        """Apply a PRAGMA and return its result. Return None if the server must run it."""
+        name, value = pragma
+        if name == "case_sensitive_like":
+            self.is_like_case_sensitive = is_pragma_value_on(value or "off")
+            return build_client_side_result()
+        if name == "database_list":  # the server's path is of no use to a client
+            return Rows(("seq", "name", "file"), [(0, "main", "")], _EMPTY_STATEMENT_META)
+        if name == FOREIGN_KEYS_PRAGMA:
+            if value is None:
+                return build_client_side_result(name, int(name not in self.changed_pragma_sql_by_name))
+            if not in_transaction:  # SQLite ignores it in a transaction
+                self._record_changed_pragma(name, "" if is_pragma_value_on(value) else f"PRAGMA {name}=OFF")
+            return build_client_side_result()
+        if name in _BOOLEAN_PRAGMAS:
+            if value is None:
+                return build_client_side_result(name, int(name in self.changed_pragma_sql_by_name))
+            self._record_changed_pragma(name, f"PRAGMA {name} = ON" if is_pragma_value_on(value) else "")
+            return None if in_transaction else build_client_side_result()
+        if name not in _FIXED_PRAGMA_VALUES:
+            return None
+        return (
+            build_client_side_result(name, _FIXED_PRAGMA_VALUES[name])
+            if value is None or name in _PRAGMAS_RETURNING_NEW_VALUE
+            else build_client_side_result()
+        )
+
+    def check_allowed_in_batch(self, sql: str) -> None:
+        """Raise `NotSupportedError` for `PRAGMA foreign_keys=OFF`, unless foreign keys are already off.
+
+        A batch runs in a transaction, where SQLite would silently ignore that PRAGMA.
+        """
+        name, value = parse_if_pragma(sql) or ("", None)
+        if (
+            name == FOREIGN_KEYS_PRAGMA
+            and value is not None
+            and not is_pragma_value_on(value)
+            and name not in self.changed_pragma_sql_by_name
+        ):
+            raise errors.NotSupportedError(
+                "PRAGMA foreign_keys=OFF has no effect in a batch. Nothing was run. "
+                "Run it with execute() first, outside a transaction"
+            )
+
+    def on_transaction_end(self) -> None:
+        """Reset `defer_foreign_keys`, as SQLite does at the end of a transaction."""
+        self.changed_pragma_sql_by_name.pop(DEFER_FOREIGN_KEYS_PRAGMA, None)
+
+    def _record_changed_pragma(self, name: str, sql: str) -> None:
+        """Store the SQL that applies a changed PRAGMA at the start of each transaction. An empty `sql` removes it."""
+        changed = {**self.changed_pragma_sql_by_name, name: sql}
+        names = sorted(changed, key=lambda one: one != FOREIGN_KEYS_PRAGMA)
+        self.changed_pragma_sql_by_name = {one: changed[one] for one in names if changed[one]}
+
+
+def parse_if_pragma(sql: str) -> Pragma | None:
+    """Parse a PRAGMA statement, or return None for any other statement.
+
+    `EXPLAIN PRAGMA` is parsed too, because SQLite applies the setting even then.
+    """
+    return parse_pragma(sql) if first_word(sql) in ("PRAGMA", "EXPLAIN") else None
+
+
+def build_client_side_result(name: str = "", value: Value = None) -> Rows:
+    """Build the result of a statement that the client handles without a request: one named value, or no rows."""
+    rows: list[tuple[Value, ...]] = [(value,)] if name else []
+    return Rows((name,) if name else (), rows, _EMPTY_STATEMENT_META)

@@ -1,0 +1,307 @@
+"""SQLAlchemy dialects for `raylite:///NAME`: the SQLite dialect on `raylite.dbapi` (docs/guides/python-tools.md).
+
+A transaction begins with its first write, as in Python's `sqlite3`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from sqlalchemy import exc, pool, util
+from sqlalchemy.dialects.sqlite.base import SQLiteDialect, SQLiteExecutionContext
+from sqlalchemy.engine import URL, Connection
+
+from raylite import dbapi
+from raylite.client.execution.cursors import RowBatch, ServerCursorReader
+from raylite.client.sync import Transaction
+from raylite.integrations.dbapi.errors import needs_new_connection
+from raylite.policies.session import FIRST_PRIMARY
+from raylite.protocol import limits
+from raylite.protocol.features.vectors import is_vector_index_object
+from raylite.protocol.query import Answer, Mode, Statement
+
+if TYPE_CHECKING:
+    from sqlalchemy.engine.interfaces import ConnectArgsType, DBAPIConnection, DBAPIModule, IsolationLevel
+    from sqlalchemy.pool import PoolProxiedConnection
+
+ResultT = TypeVar("ResultT")
+_URL_OPTION_PARSERS: Final[dict[str, Callable[[Any], object]]] = {
+    "region": str,
+    "create": util.asbool,
+    "placement": str,
+    "consistency": str,
+    "timeout": float,
+}
+"""The options in the URL's query string, which are arguments of `raylite.dbapi.connect`."""
+_SCHEMES_BY_DRIVER: Final = {"http": "http", "https": "https", "aiohttp": "http", "aiohttps": "https"}
+
+
+def get_bookmark(source: Any) -> str:
+    """Return a bookmark that includes everything that a connection has read and committed.
+
+    Pass it as `execution_options(bookmark=...)` in any process, and those queries see at least that state.
+
+    Args:
+        source: A SQLAlchemy connection, session or engine, with or without asyncio. It may already be closed.
+
+    Returns:
+        The bookmark, or `""` if the engine has run no query.
+    """
+    dialect: RayliteDialect = (source.get_bind() if hasattr(source, "get_bind") else source).dialect
+    return dialect._shared_bookmark.bookmark
+
+
+class _ExecutionContext(SQLiteExecutionContext):
+    def pre_exec(self) -> None:
+        if bookmark := self.execution_options.get("bookmark"):
+            cast("dbapi.Cursor", self.cursor).connection.see_untrusted(str(bookmark))
+
+
+class RayliteDialect(SQLiteDialect):
+    """SQLAlchemy's SQLite dialect for raylite.
+
+    An engine's connections share a bookmark, so each sees the data that the others have read or written.
+    """
+
+    driver = "raylite"
+    supports_statement_cache = True
+    execution_ctx_cls = _ExecutionContext
+    returns_native_bytes = True
+    insertmanyvalues_max_parameters = limits.PARAMETERS
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._shared_bookmark = dbapi.Seen()
+
+    @classmethod
+    def import_dbapi(cls) -> DBAPIModule:
+        """Return the DB-API module."""
+        return cast("DBAPIModule", dbapi)
+
+    @classmethod
+    def get_pool_class(cls, url: URL) -> type[pool.Pool]:
+        """Return a pool class that reuses connections, because each connection caches which statements write."""
+        return pool.QueuePool
+
+    def create_connect_args(self, url: URL) -> ConnectArgsType:
+        """Convert `raylite:///NAME?region=weur` or `raylite+http://HOST/db/NAME` to the arguments of `connect`."""
+        scheme = _SCHEMES_BY_DRIVER.get(url.drivername.partition("+")[2])
+        has_stray_host = not scheme and (url.port or (url.database and url.host))
+        if set(url.query) - set(_URL_OPTION_PARSERS) or url.username or url.password or has_stray_host:
+            shown = URL.create(
+                url.drivername, None, None, url.host, url.port, url.database
+            )  # without any token
+            raise exc.ArgumentError(
+                f"{str(shown)!r} with these options is not a valid raylite URL. Use raylite:///NAME or "
+                "raylite+http://HOST:PORT/db/NAME, without a user or password. Give a token in RAYLITE_TOKEN or "
+                f"connect_args. The supported query parameters are {', '.join(_URL_OPTION_PARSERS)}."
+            )
+        target = str(url.set(drivername=scheme, query={})) if scheme else url.database or url.host or None
+        options: dict[str, Any] = {
+            "name": target,
+            "seen": self._shared_bookmark,
+            "consistency": FIRST_PRIMARY,
+        }
+        for name, value in url.query.items():
+            options[name] = _URL_OPTION_PARSERS[name](value)
+        return [], options
+
+    def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
+        """Return whether an error means that the database was recreated or has lost data that was already read.
+
+        If so, clear the shared bookmark, so that new connections start without it.
+        """
+        if not needs_new_connection(e):
+            return False
+        self._shared_bookmark.bookmark = ""
+        return True
+
+    # Transactions, as Python's `sqlite3` has them
+
+    def get_isolation_level_values(self, dbapi_connection: DBAPIConnection) -> Any:
+        """Return the two levels: autocommit, and transactions that are serializable from their first write."""
+        return ["SERIALIZABLE", "AUTOCOMMIT"]
+
+    def get_isolation_level(self, dbapi_connection: DBAPIConnection) -> Any:
+        """Return the connection's isolation level."""
+        return (
+            "AUTOCOMMIT"
+            if cast("dbapi.Connection", dbapi_connection).isolation_level is None
+            else "SERIALIZABLE"
+        )
+
+    def set_isolation_level(self, dbapi_connection: DBAPIConnection, level: IsolationLevel) -> None:
+        """Set the connection's isolation level."""
+        cast("dbapi.Connection", dbapi_connection).isolation_level = None if level == "AUTOCOMMIT" else ""
+
+    def detect_autocommit_setting(self, dbapi_conn: DBAPIConnection) -> bool:
+        """Return whether each statement commits separately, so that there is nothing to roll back."""
+        return cast("dbapi.Connection", dbapi_conn).isolation_level is None
+
+    def do_begin(self, dbapi_connection: PoolProxiedConnection) -> None:
+        """Begin a transaction so that its first read sees the newest committed state.
+
+        Programs update the rows that they have read, so that read must not be stale.
+        """
+        mine = cast("dbapi.Connection", dbapi_connection.dbapi_connection)
+        if mine.isolation_level is not None:
+            mine.catch_up()
+
+    def do_commit(self, dbapi_connection: PoolProxiedConnection) -> None:
+        """Commit, and roll back after a failure, because SQLAlchemy then reuses the connection as if it were idle."""
+        try:
+            dbapi_connection.commit()
+        except BaseException:
+            dbapi_connection.rollback()
+            raise
+
+    def do_close(self, dbapi_connection: DBAPIConnection) -> None:
+        """Close the connection without warning about uncommitted writes.
+
+        SQLAlchemy discards writes on purpose when, for example, a task is cancelled.
+        """
+        with suppress(dbapi.ProgrammingError):  # already closed
+            dbapi_connection.rollback()
+        dbapi_connection.close()
+
+    def do_savepoint(self, connection: Connection, name: str) -> None:
+        """Create a savepoint inside the transaction, and begin the transaction if it has not written yet.
+
+        Otherwise the savepoint would start its own transaction and commit on release. In autocommit mode it still does.
+        """
+        mine = cast("dbapi.Connection", connection.connection.dbapi_connection)
+        if not mine.in_transaction and mine.isolation_level is not None:
+            mine.execute("BEGIN")
+        super().do_savepoint(connection, name)  # type: ignore[no-untyped-call]  # SQLAlchemy's
+
+    # Reflection: one schema, and no temporary tables
+
+    def _get_server_version_info(self, connection: Any) -> tuple[int, ...]:
+        return dbapi.sqlite_version_info
+
+    def get_schema_names(self, connection: Connection, **kw: Any) -> list[str]:
+        """Return `["main"]`, because a raylite database has only that schema."""
+        return ["main"]
+
+    def get_temp_table_names(  # type: ignore[override] # SQLite's differs from the base
+        self, connection: Any, sqlite_include_internal: Any = False, **kw: Any
+    ) -> list[str]:
+        """Return no names, because a temporary table would exist on only one connection of one primary or replica."""
+        return []
+
+    def get_temp_view_names(  # type: ignore[override] # SQLite's differs from the base
+        self, connection: Any, sqlite_include_internal: Any = False, **kw: Any
+    ) -> list[str]:
+        """Return no names, because temporary views are not supported."""
+        return []
+
+    def get_table_names(self, *arguments: Any, **options: Any) -> list[str]:
+        """Return the table names, except those of vector indexes, which a generated migration would otherwise drop."""
+        names = super().get_table_names(*arguments, **options)  # type: ignore[no-untyped-call]
+        return [one for one in names if not is_vector_index_object(one)]
+
+    def get_indexes(self, *arguments: Any, **options: Any) -> list[Any]:
+        """Return a table's indexes, except the SQLite index that belongs to a vector index."""
+        indexes = super().get_indexes(*arguments, **options)  # type: ignore[no-untyped-call]
+        return [one for one in indexes if not is_vector_index_object(one["name"] or "")]
+
+    def _get_table_pragma(
+        self, connection: Any, pragma: Any, table_name: Any, schema: Any = None
+    ) -> Sequence[Any]:
+        """Run a table PRAGMA. The inherited method also queries temporary tables, which raylite rejects."""
+        rows = connection.exec_driver_sql(
+            f"SELECT * FROM pragma_{pragma}(?, ?)", (table_name, schema or "main")
+        )
+        return cast("Sequence[Any]", rows.fetchall())
+
+
+def _run_on_thread(
+    thread: ThreadPoolExecutor | None, work: Callable[..., ResultT], *arguments: Any
+) -> ResultT:
+    """Run a function on a thread and return its result, without blocking the event loop of SQLAlchemy's greenlet."""
+    if not util.concurrency.in_greenlet():  # an unclosed connection is being garbage collected
+        return work(*arguments)
+    running = asyncio.get_running_loop().run_in_executor(thread, partial(work, *arguments))
+    return util.await_only(running)
+
+
+class _AsyncCursor(dbapi.Cursor):
+    """A cursor for SQLAlchemy's asyncio mode, whose `close` does not block the event loop."""
+
+    __slots__ = ()
+
+    async def _async_soft_close(self) -> None:
+        """Fetch all rows, because SQLAlchemy reads them outside its greenlet, where waiting would block the loop."""
+        if self._server_cursor_reader is not None:
+            await util.greenlet_spawn(self._fill_row_buffer, None)
+
+
+class _AsyncConnection(dbapi.Connection):
+    """A DB-API connection for SQLAlchemy's asyncio mode, which waits without blocking the event loop.
+
+    Each connection has its own thread, so a connection with an open transaction never waits for a free thread.
+    """
+
+    __slots__ = ("_single_thread_executor",)
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._single_thread_executor = ThreadPoolExecutor(1, "raylite.dbapi")
+
+    def cursor(self, factory: Callable[[dbapi.Connection], dbapi.Cursor] = _AsyncCursor) -> dbapi.Cursor:
+        """Create a cursor, by default one that suits SQLAlchemy's asyncio mode."""
+        return super().cursor(factory)
+
+    def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
+        return _run_on_thread(self._single_thread_executor, super()._run_statements, texts, mode, word)
+
+    def _executemany_in_own_transaction(self, texts: Iterator[Statement], word: str) -> int:
+        return _run_on_thread(
+            self._single_thread_executor, super()._executemany_in_own_transaction, texts, word
+        )
+
+    def see_untrusted(self, bookmark: str) -> None:
+        """Check a bookmark on the connection's thread."""
+        _run_on_thread(self._single_thread_executor, super().see_untrusted, bookmark)
+
+    def next_batch(self, later: ServerCursorReader) -> RowBatch:
+        """Fetch the next rows of a large result on the connection's thread."""
+        return _run_on_thread(self._single_thread_executor, super().next_batch, later)
+
+    def _end_transaction(self, end: Callable[[Transaction], object], since: object = None) -> None:
+        # A rollback does not block, and must not queue behind the statement that it interrupts.
+        if end is Transaction.rollback:
+            super()._end_transaction(end, since)
+        else:
+            _run_on_thread(self._single_thread_executor, super()._end_transaction, end)
+
+    def close(self) -> None:
+        """Close the connection and stop its thread."""
+        super().close()
+        self._single_thread_executor.shutdown(wait=False)
+
+
+class AsyncRayliteDialect(RayliteDialect):
+    """The asynchronous dialect, for `create_async_engine("raylite+aio:///NAME")`."""
+
+    driver = "aio"
+    is_async = True
+    supports_statement_cache = True
+
+    @classmethod
+    def get_pool_class(cls, url: URL) -> type[pool.Pool]:
+        """Return a pool class that reuses connections, and waits for a free one without blocking the event loop."""
+        return pool.AsyncAdaptedQueuePool
+
+    def connect(self, *arguments: Any, **options: Any) -> Any:
+        """Open a connection without blocking the event loop. The arguments are those of `dbapi.connect`."""
+        return _run_on_thread(None, lambda: dbapi.connect(*arguments, factory=_AsyncConnection, **options))
+
+    def get_driver_connection(self, connection: DBAPIConnection) -> Any:
+        """Return the connection itself, because no adapter wraps it."""
+        return connection

@@ -1,0 +1,196 @@
+"""The catalogue's entries, and the routes that clients get from them."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
+from raylite.protocol.quorum import Members
+from raylite.protocol.rebuilt import RecoveryPoint
+from raylite.protocol.status import ActorHealth
+from raylite.protocol.system import primary_actor_name, replica_actor_name
+
+
+class DatabaseState(enum.StrEnum):
+    """The lifecycle state of a database. A database can be deleted in any state, and then leaves a tombstone."""
+
+    CREATING = "creating"
+    """The database is new, or was recovered while hibernating. It has no actors, and followers may lack its log."""
+    HIBERNATED = "hibernated"
+    """The database has a log on its followers, but no running primary or replica."""
+    ACTIVE = "active"
+    """The database has a log, and its primary and replicas run where the catalogue has placed them."""
+    RECOVERING = "recovering"
+    """The database lost its log while it was active. It becomes active again when new followers have a log."""
+
+    @property
+    def is_awake(self) -> bool:
+        """Whether the database is running, or will start by itself without a request to wake it."""
+        return self in (DatabaseState.ACTIVE, DatabaseState.RECOVERING)
+
+
+STATE_TRANSITIONS: Final = {
+    DatabaseState.CREATING: (DatabaseState.ACTIVE,),
+    DatabaseState.HIBERNATED: (DatabaseState.ACTIVE, DatabaseState.CREATING),
+    DatabaseState.ACTIVE: (DatabaseState.HIBERNATED, DatabaseState.RECOVERING),
+    DatabaseState.RECOVERING: (DatabaseState.ACTIVE,),
+}
+
+
+class Fork(msgspec.Struct, frozen=True):
+    """The origin of a forked database: its parent's name at the time, and the bookmark and time of the copy."""
+
+    parent: str
+    bookmark: str
+    time_us: int
+
+
+class ActorPlacement(msgspec.Struct, frozen=True):
+    """Where a primary or replica runs. `host_actor` names its host actor, or is "" if it has its own Ray actor."""
+
+    actor: str
+    region: str
+    host_actor: str = ""
+
+
+class RouteEntry(msgspec.Struct, frozen=True):
+    """The actors that a client sends one database's queries to.
+
+    `on_demand_regions` lists the regions whose replica starts only when a session first reads there.
+    """
+
+    database_id: str
+    name: str
+    primary: ActorPlacement
+    replicas: tuple[ActorPlacement, ...]
+    on_demand_regions: tuple[str, ...] = ()
+
+
+class DatabaseEntry(msgspec.Struct, frozen=True):
+    """One database's record in the catalogue, which is the registry's list of all databases.
+
+    Attributes:
+        members: The followers to contact first, or None until the database has some.
+        region: The region of the primary.
+        replica_regions: The regions that have a replica, or get one on demand.
+        replication: "auto", "disabled" or a comma-separated list of regions.
+        created_at_unix_us: The time of creation, as Unix time in microseconds.
+        fork_origin: The origin of a fork.
+        is_hibernating: Whether the database has no actors until it is next used. It follows from `state`.
+        last_cold_storage_recovery: The last recovery from cold storage.
+        placement_mode: The `PlacementMode` that was set for this database.
+        hosts_by_actor: The host of each primary or replica that runs in a shared host, by actor name.
+        on_demand_regions: The regions in `replica_regions` whose replica has not started yet.
+        durability: "multi-region", or "region" if the followers run in the primary's region.
+        allowed_regions: The only regions that may store the database, sorted, or () for any.
+        moving_to: The target region of an unfinished move or change of durability, or "".
+    """
+
+    database_id: str
+    name: str
+    members: Members | None
+    region: str
+    replica_regions: tuple[str, ...]
+    replication: str
+    created_at_unix_us: int
+    fork_origin: Fork | None = None
+    is_hibernating: bool = False
+    last_cold_storage_recovery: RecoveryPoint | None = None
+    placement_mode: str = "auto"
+    hosts_by_actor: dict[str, str] = {}
+    on_demand_regions: tuple[str, ...] = ()
+    state: DatabaseState = DatabaseState.ACTIVE
+    durability: str = "multi-region"
+    allowed_regions: tuple[str, ...] = ()
+    moving_to: str = ""
+    limits: VersionedLimits = NO_LIMITS
+
+    @property
+    def primary_host_actor(self) -> str:
+        """The name of the host actor that runs the primary, or "" if it has its own Ray actor or is not running."""
+        return self.hosts_by_actor.get(primary_actor_name(self.name), "")
+
+    @property
+    def host_actor_by_primary_or_replica(self) -> dict[str, str]:
+        """A map from the name of each primary or replica that should be running to the name of its host actor.
+
+        The primary comes first. The value is "" for a primary or replica that has its own Ray actor.
+        """
+        if self.state is not DatabaseState.ACTIVE:
+            return {}
+        route = self.route
+        return {one.actor: one.host_actor for one in (route.primary, *route.replicas)}
+
+    def with_state(self, state: DatabaseState) -> DatabaseEntry:
+        """Return a copy of this catalogue entry in `state`, with no primary or replica assigned to a host actor.
+
+        Raises `ValueError` if `STATE_TRANSITIONS` does not allow the change.
+        """
+        if state is not self.state and state not in STATE_TRANSITIONS[self.state]:
+            raise ValueError(f"database {self.name!r} cannot go from {self.state} to {state}")
+        return msgspec.structs.replace(
+            self, state=state, is_hibernating=not state.is_awake, hosts_by_actor={}, on_demand_regions=()
+        )
+
+    def with_host_actor_assignments(self, hosts: Mapping[str, str]) -> DatabaseEntry:
+        """Return a copy of this catalogue entry that assigns its primary and replicas to host actors.
+
+        A host actor is a Ray actor that runs many databases. `hosts` maps the name of a primary or replica to
+        the name of its host actor. If it omits the primary, all assignments are cleared. Otherwise, an omitted
+        replica starts only when a session first reads in its region.
+        """
+        primary = primary_actor_name(self.name)
+        if primary not in hosts:
+            return msgspec.structs.replace(self, hosts_by_actor={}, on_demand_regions=())
+        regions = {replica_actor_name(self.name, region): region for region in self.replica_regions}
+        kept = {actor: host for actor, host in hosts.items() if actor == primary or actor in regions}
+        on_demand = tuple(region for actor, region in regions.items() if actor not in kept)
+        return msgspec.structs.replace(self, hosts_by_actor=kept, on_demand_regions=on_demand)
+
+    @property
+    def route(self) -> RouteEntry:
+        """The routing entry that tells clients where the database's primary and started replicas run.
+
+        It does not apply while the database hibernates, because the database then has no actors.
+        """
+
+        def placed(actor: str, region: str) -> ActorPlacement:
+            return ActorPlacement(actor, region, self.hosts_by_actor.get(actor, ""))
+
+        started = (region for region in self.replica_regions if region not in self.on_demand_regions)
+        replicas = tuple(placed(replica_actor_name(self.name, region), region) for region in started)
+        primary = placed(primary_actor_name(self.name), self.region)
+        return RouteEntry(self.database_id, self.name, primary, replicas, self.on_demand_regions)
+
+
+class PageOfDatabaseEntries(msgspec.Struct, frozen=True):
+    """One page of the list of databases, sorted by name. `total_matches` counts the matches on all pages."""
+
+    entries: tuple[DatabaseEntry, ...]
+    total_matches: int
+
+
+class RoutingTable(msgspec.Struct, frozen=True):
+    """The primary and replicas of each database by name, either complete or as a change to an earlier table.
+
+    A table with a higher version replaces one with a lower version from the same `sender_process_id`.
+
+    Attributes:
+        pickled_routing_policy: A pickled routing policy, or b"" for the default.
+        health_by_actor: The health of the actors that were polled, by name.
+        sender_process_id: The id of the routing actor's process that sent the table, or "" for the registry.
+        base_version: The version to which this change applies, or 0 for a complete table.
+        removed_databases: The databases that no longer have a route.
+    """
+
+    version: int
+    routes: dict[str, RouteEntry]
+    pickled_routing_policy: bytes = b""
+    health_by_actor: dict[str, ActorHealth] = {}
+    sender_process_id: str = ""
+    base_version: int = 0
+    removed_databases: tuple[str, ...] = ()

@@ -1,0 +1,93 @@
+"""The limits that an operator sets for one database."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, NotAllowed, ParameterError, StatementError
+
+MIN_MAX_BYTES: Final = 4096
+"""The size of an empty database, which is one page."""
+_SQLITE_READONLY: Final = 8
+_SQLITE_FULL: Final = 13
+
+LimitChanges = Mapping[str, int | bool | None]
+"""New values for some fields of `DatabaseLimits`."""
+
+
+class DatabaseLimits(msgspec.Struct, frozen=True):
+    """The limits of one database, set with `Database.set_limits`.
+
+    Attributes:
+        max_bytes: The size beyond which the database does not grow, or None.
+        read_only: Whether every write is rejected.
+        protected: Whether deleting and restoring the database are rejected.
+    """
+
+    max_bytes: int | None = None
+    read_only: bool = False
+    protected: bool = False
+
+
+class VersionedLimits(msgspec.Struct, frozen=True):
+    """Limits with the number of their changes, by which a primary ignores a delayed message."""
+
+    version: int = 0
+    values: DatabaseLimits = DatabaseLimits()
+
+    def changed(self, changes: LimitChanges) -> VersionedLimits:
+        """Return the next version. Raises `ParameterError` for an invalid value."""
+        check_limit_changes(changes)
+        values = msgspec.convert({**msgspec.structs.asdict(self.values), **changes}, DatabaseLimits)
+        return VersionedLimits(self.version + 1, values)
+
+
+NO_LIMITS: Final = VersionedLimits()
+
+
+def check_limit_changes(changes: LimitChanges) -> None:
+    """Raise `ParameterError` for an invalid value."""
+    size = changes.get("max_bytes")
+    if size is not None and not (type(size) is int and MIN_MAX_BYTES <= size <= limits.DATABASE_BYTES):
+        raise ParameterError(
+            f"{size!r} is not a valid size limit",
+            f"Use a whole number of bytes from {MIN_MAX_BYTES:,} to {limits.DATABASE_BYTES:,}.",
+        )
+    for name in ("read_only", "protected"):
+        if type(value := changes.get(name, False)) is not bool:
+            raise ParameterError(f"{name} must be True or False, not {value!r}")
+
+
+def check_not_protected(name: str, current: VersionedLimits, action: str) -> None:
+    """Raise `NotAllowed` if the database is protected. `action` is a word such as "deleting"."""
+    if current.values.protected:
+        raise NotAllowed(
+            f"{action} the protected database {name!r}",
+            f"Remove the protection first: `raylite limits {name} --no-protected`.",
+        )
+
+
+def read_only_error(name: str) -> StatementError:
+    """Return the error for a write to a read-only database. Clients do not retry it."""
+    message = f"database {name!r} is read-only. To allow writes, run `raylite limits {name} --no-read-only`"
+    return StatementError(message, _SQLITE_READONLY, -1)
+
+
+def database_full_error(max_bytes: int) -> StatementError:
+    """Return the error for a write that needs more than `max_bytes`. Clients do not retry it."""
+    message = (
+        f"the database would exceed its size limit of {max_bytes:,} bytes. "
+        "Delete rows, or raise the limit with `raylite limits`"
+    )
+    return StatementError(message, _SQLITE_FULL, -1)
+
+
+def describe_exceeded_limit(error: Error | None) -> str:
+    """Return the message of a `read_only_error` or a `database_full_error`, and "" for anything else."""
+    if isinstance(error, StatementError) and error.code in (_SQLITE_READONLY, _SQLITE_FULL):
+        return error.message
+    return ""

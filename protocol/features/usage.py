@@ -1,0 +1,129 @@
+"""The usage that actors report, and queries of the stored usage (docs/internals/usage.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from hashlib import sha256
+from typing import Any, Final, Literal
+
+import msgspec
+
+from raylite.protocol.status import StatementTotals
+
+HOUR_SECONDS: Final = 3600
+DAY_SECONDS: Final = 86_400
+BUCKETS_PER_DOUBLING: Final = 4
+"""Histogram bucket n holds the values nearest to 2 ** (n / 4), so a quantile is accurate to about 9 %."""
+QUANTILES: Final = {"P25": 0.25, "P50": 0.5, "P75": 0.75, "P90": 0.9, "P95": 0.95, "P99": 0.99, "P999": 0.999}
+
+_LABEL_PREFIX: Final = "(statement "
+
+
+def statement_label(sql: str) -> str:
+    """Return what stands for a statement of a database in a jurisdiction, in reports and in the catalogue.
+
+    A label is not valid SQL, so no statement can pass for one.
+    """
+    return f"{_LABEL_PREFIX}{sha256(sql.encode()).hexdigest()[:16]})"
+
+
+def is_statement_label(text: str) -> bool:
+    """Return whether a stored statement is a `statement_label`."""
+    return text.startswith(_LABEL_PREFIX)
+
+
+class UsageSample(msgspec.Struct):
+    """What one primary or replica used within one hour, since its previous sample.
+
+    Attributes:
+        hour: The start of the hour, as Unix time.
+        requests: The number of responses. One request can have several queries.
+        ms: The time from the requests' arrival to their responses.
+        ms_histogram, response_bytes_histogram: The number of requests in each bucket.
+        first_size, max_size, last_size: A primary's size in bytes, or 0 for a replica.
+        resized_us: When the size last changed, as Unix time in microseconds, or 0 if it did not change.
+        statements: The costliest statements, by their SQL without literals, or by its `statement_label`.
+    """
+
+    database_id: str
+    hour: int
+    region: str
+    role: str
+    first_size: int = 0
+    max_size: int = 0
+    last_size: int = 0
+    resized_us: int = 0
+    requests: int = 0
+    read_queries: int = 0
+    write_queries: int = 0
+    rows_read: int = 0
+    rows_written: int = 0
+    response_bytes: int = 0
+    ms: float = 0.0
+    ms_histogram: dict[int, int] = {}
+    response_bytes_histogram: dict[int, int] = {}
+    statements: dict[str, StatementTotals] = {}
+
+
+class ReportId(msgspec.Struct, frozen=True):
+    """The random id of a process, and the number of one of its reports."""
+
+    source: str = ""
+    number: int = 0
+
+
+class UsageReport(msgspec.Struct, frozen=True):
+    """Samples that are stored together, exactly once."""
+
+    id: ReportId
+    samples: list[UsageSample]
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    """A filter on one dimension. The value of `in` and `notin` is a list."""
+
+    dimension: str
+    operator: str
+    value: Any
+
+
+class Junction(msgspec.Struct, frozen=True):
+    """A filter that needs all of its parts, or any of them."""
+
+    parts: tuple[Comparison | Junction, ...] = ()
+    operator: Literal["AND", "OR"] = "AND"
+
+    def required(self, dimension: str) -> list[Comparison]:
+        """Return the comparisons of a dimension that every selected row satisfies."""
+        found: list[Comparison] = []
+        for part in self.parts if self.operator == "AND" else ():
+            if isinstance(part, Junction):
+                found += part.required(dimension)
+            elif part.dimension == dimension:
+                found.append(part)
+        return found
+
+
+Dataset = Literal["hours", "statements", "storage", "sizes"]
+
+
+class UsageQuery(msgspec.Struct, frozen=True):
+    """An aggregation of stored usage. `registry/usage/queries.py` defines the dimensions and measures.
+
+    Attributes:
+        database_ids: The databases to read, or None for all, including deleted ones.
+        columns: The result's dimensions, by which it is grouped, and its measures.
+        order_by: Some of `columns`, each with whether it descends.
+    """
+
+    dataset: Dataset
+    database_ids: tuple[str, ...] | None
+    where: Junction
+    columns: tuple[str, ...]
+    order_by: tuple[tuple[str, bool], ...] = ()
+    limit: int = -1
+
+
+UsageRows = Sequence[tuple[Any, ...]]
+UsageReader = Callable[[Sequence[UsageQuery]], Awaitable[list[UsageRows]]]
+"""Returns the rows of each query."""

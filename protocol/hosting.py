@@ -1,0 +1,146 @@
+"""What the registry and the hosts tell each other (docs/internals/hosts.md).
+
+A *host* is an actor that runs many primaries and replicas, its *guests*. A guest has the name that it would have as a
+dedicated actor.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+import msgspec
+
+from raylite.protocol.errors import ParameterError
+from raylite.protocol.system import PrimaryConfig, ReplicaConfig, primary_actor_name, replica_actor_name
+
+HOST_ACTOR_NAME_PREFIX = "host:"
+ASSIGNMENT_VERSION_COUNTER_BITS = 32
+"""The number of low bits of `HostActorAssignments.version` that count messages.
+
+The higher bits hold the registry's epoch.
+"""
+
+PrimaryOrReplicaConfig = PrimaryConfig | ReplicaConfig
+
+
+class PlacementMode(enum.StrEnum):
+    """Whether a database has Ray actors of its own (DEDICATED), or shares them with other databases (SHARED).
+
+    AUTO lets raylite choose, and move the database as its load changes.
+    """
+
+    AUTO = "auto"
+    DEDICATED = "dedicated"
+    SHARED = "shared"
+
+    @classmethod
+    def parse(cls, text: object) -> PlacementMode:
+        """Return the mode with this name, or raise `ParameterError`."""
+        for mode in cls:
+            if mode == text:
+                return mode
+        raise ParameterError(f"{text!r} is not a placement", "Use auto, dedicated or shared.")
+
+
+class HostActorAssignments(msgspec.Struct, frozen=True):
+    """The registry's instruction to start or stop primaries and replicas in a host actor, which runs many.
+
+    The registry assigns `version` after committing a change, and before it reads the catalogue for a
+    complete list. The host actor can therefore ignore an instruction about a primary or replica that is
+    older than the last one it got.
+
+    Attributes:
+        version: Increases with every message, also across restarts of the registry.
+        actors_to_open: The primaries and replicas to run. One that is already running is left alone.
+        actors_to_close: The names of the primaries and replicas to stop.
+        is_complete_list: Whether `actors_to_open` lists all that the host actor should run. The listed
+            ones then start gradually, and all others stop.
+        full_list_request_id: The `HostActorLoadReport.full_list_request_id` that a complete list responds to, or 0.
+    """
+
+    version: int
+    actors_to_open: tuple[PrimaryOrReplicaConfig, ...] = ()
+    actors_to_close: tuple[str, ...] = ()
+    is_complete_list: bool = False
+    full_list_request_id: int = 0
+
+
+class HostActorLoadReport(msgspec.Struct, frozen=True):
+    """A host actor's report to the registry on its capacity, load and problems.
+
+    A guest is a primary or replica that runs in the host actor. Guests are identified by actor name.
+
+    Attributes:
+        max_hosted_actors: The number of guests for which the host actor has resources.
+        full_list_request_id: Not 0 if the host actor needs a complete list of its guests, because it is new
+            or a guest has failed.
+        actors_stuck_stopping: Guests with a thread that cannot be stopped. Only the end of the host process frees
+            their resources.
+        longest_idle_actors_and_seconds: The guests that have been idle longest, with their idle time in seconds,
+            longest first.
+        busiest_actor_query_rates: The busiest guests, with their queries per second, busiest first.
+        unresponsive_followers: The followers that do not respond to this host actor.
+    """
+
+    max_hosted_actors: int
+    full_list_request_id: int = 0
+    actors_stuck_stopping: tuple[str, ...] = ()
+    longest_idle_actors_and_seconds: tuple[tuple[str, float], ...] = ()
+    busiest_actor_query_rates: tuple[tuple[str, float], ...] = ()
+    unresponsive_followers: tuple[str, ...] = ()
+
+
+class HostedActorBookmarkChanges(msgspec.Struct, frozen=True):
+    """The bookmarks of a host actor's primaries and replicas that have changed since the caller's last poll.
+
+    The bookmark of a closed primary or replica is "". The caller passes `version` and `sender_process_id` to
+    its next poll. A version is meaningful only to the host process that `sender_process_id` identifies.
+    """
+
+    sender_process_id: str
+    version: int
+    changed_bookmarks_by_actor: dict[str, str]
+
+
+class ActorNotHostedReply(msgspec.Struct, frozen=True):
+    """A host actor's response to a call that is addressed to a primary or replica which it does not run."""
+
+
+def registry_epoch_from_version(version: int) -> int:
+    """Return the registry's epoch, which is stored in the high bits of a `HostActorAssignments.version`."""
+    return version >> ASSIGNMENT_VERSION_COUNTER_BITS
+
+
+def host_actor_name(region: str, number: int) -> str:
+    """Return the name of a region's host actor `number`: a Ray actor that runs many primaries and replicas."""
+    return f"{HOST_ACTOR_NAME_PREFIX}{region}:{number}"
+
+
+class HostGroup(NamedTuple):
+    """The hosts that can run the same guests. A host never restarts outside `allowed_regions`, unless that is ()."""
+
+    region: str
+    allowed_regions: tuple[str, ...] = ()
+
+    @classmethod
+    def of_host(cls, name: str) -> HostGroup:
+        """Return the group that a host's name encodes."""
+        _, region, _, *allowed = name.split(":")
+        return cls(region, tuple(allowed))
+
+    def host_name(self, number: int) -> str:
+        """Return the name of one of the group's hosts, such as `host:weur:0` or `host:weur:0:eeur:weur`."""
+        return ":".join((host_actor_name(self.region, number), *self.allowed_regions))
+
+
+def primary_or_replica_name(config: PrimaryOrReplicaConfig) -> str:
+    """Return the name of the primary or replica that has this configuration."""
+    if isinstance(config, PrimaryConfig):
+        return primary_actor_name(config.database)
+    return replica_actor_name(config.database, config.region)
+
+
+def is_primary_or_replica(actor: str) -> bool:
+    """Return whether the actor is a primary or replica, the two roles that can run inside a host actor."""
+    return actor.startswith(("primary:", "replica:"))

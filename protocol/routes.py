@@ -1,0 +1,54 @@
+"""The updates of routes and health that the routing actor sends to clients."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from raylite.protocol.catalogue import ActorPlacement, RouteEntry
+from raylite.protocol.status import ActorHealth
+
+MAX_CACHED_ROUTES_PER_CLIENT: Final = 10_000
+"""Maximum number of databases whose routes one client caches and subscribes to."""
+
+_HEALTH_OF_LIVE_ACTOR: Final = ActorHealth()
+_HEALTH_OF_DOWN_ACTOR: Final = ActorHealth(alive=False)
+
+
+class RouteChanges(msgspec.Struct, frozen=True):
+    """The routing actor's response to a client's poll: the subscribed routes that have changed.
+
+    A route says where a database's primary and replicas run.
+
+    Attributes:
+        subscription_id: The id of the client's subscription. A new id means that the subscription has no
+            databases, so the client must subscribe to them again.
+        response_sequence_number: The sequence number of this response. The next poll acknowledges it.
+        pickled_routing_policy: The pickled routing policy, b"" for the default, or None if the client has it.
+        routes: Routes by database name. A database that is hibernating or deleted has None.
+        health_by_actor: The health of the primaries and replicas in `routes`, by actor name.
+        unresponsive_hosts: The names of all host actors that do not respond. The primaries and replicas
+            that they run count as down, whatever `health_by_actor` says.
+    """
+
+    subscription_id: str
+    response_sequence_number: int
+    pickled_routing_policy: bytes | None = None
+    routes: dict[str, RouteEntry | None] = {}
+    health_by_actor: dict[str, ActorHealth] = {}
+    unresponsive_hosts: frozenset[str] = frozenset()
+
+
+def replicas_and_primary(route: RouteEntry) -> tuple[ActorPlacement, ...]:
+    """Return the locations of a database's replicas, followed by the location of its primary."""
+    return (*route.replicas, route.primary)
+
+
+def actor_health_until_first_report(route: RouteEntry, copy: ActorPlacement) -> ActorHealth:
+    """Return the health to assume for a primary or replica until the routing actor reports on it.
+
+    A replica in a host actor, which many databases share, counts as down, so that it gets no reads until
+    it is ready to serve them. Any other primary or replica counts as alive.
+    """
+    return _HEALTH_OF_DOWN_ACTOR if copy.host_actor and copy != route.primary else _HEALTH_OF_LIVE_ACTOR

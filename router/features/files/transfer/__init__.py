@@ -1,1 +1,0 @@
-"""Exports and imports whole databases, as SQL dumps or SQLite files."""

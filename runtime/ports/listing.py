@@ -1,0 +1,55 @@
+"""Reads the catalogue of databases from the registry, in pages."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.runtime.ports.actors import RegistryMethods
+from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
+
+DATABASES_PER_LISTING_PAGE: Final = 500
+"""Number of databases that one call fetches, so that a long list does not stall the registry."""
+
+
+async def list_databases(
+    call: ActorMethodCaller,
+    pattern: str = "",
+    *,
+    awake: bool = False,
+    seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
+) -> list[DatabaseEntry]:
+    """Return all databases whose names match a GLOB pattern. See `fetch_database_page`."""
+    return [*(await fetch_database_page(call, pattern, awake=awake, seconds=seconds)).entries]
+
+
+async def fetch_database_page(
+    call: ActorMethodCaller,
+    pattern: str = "",
+    *,
+    after: str = "",
+    limit: int | None = None,
+    offset: int = 0,
+    awake: bool = False,
+    seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
+) -> PageOfDatabaseEntries:
+    """Return up to `limit` matching databases, sorted by name, in as many calls to the registry as needed.
+
+    Each call may take `seconds`. The result is not a snapshot: a database that is created or deleted meanwhile
+    may or may not be in it.
+    """
+    registry = make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME, seconds)
+    entries: list[DatabaseEntry] = []
+    while True:
+        count = (
+            DATABASES_PER_LISTING_PAGE
+            if limit is None
+            else min(DATABASES_PER_LISTING_PAGE, limit - len(entries))
+        )
+        page = await registry.list_database_page(pattern, after, count, offset, awake)
+        entries += page.entries
+        if len(page.entries) < count or len(entries) == limit:
+            return PageOfDatabaseEntries(tuple(entries), page.total_matches)
+        after, offset = entries[-1].name, 0

@@ -1,0 +1,220 @@
+"""Finds and calls the actors of a system by name. Each kind of cluster supplies its own `ActorMethodCaller`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.hosting import is_primary_or_replica
+from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.actors import (
+    CommonActorMethods,
+    RegistryMethods,
+    RegistryMethodsForActors,
+    RoutingActorMethods,
+)
+from raylite.runtime.ports.rpc import (
+    ActorMethodCaller,
+    actor_display_name,
+    is_actor_not_running_error,
+    make_actor_proxy,
+    route_calls_through_host,
+)
+from raylite.runtime.stream.handshake import Endpoint
+
+ResultT = TypeVar("ResultT")
+
+_MAX_CACHED_ACTOR_LOCATIONS: Final = 10_000
+"""The number of primaries and replicas whose hosts a process caches."""
+_HOST_LOOKUP_BATCH_SECONDS: Final = 0.1
+"""Pause between two requests that ask the registry for actors' hosts. Lookups made meanwhile share a request."""
+
+
+class PeerActorClient:
+    """Finds and calls a system's actors by name.
+
+    A primary or replica that runs inside a host actor is called through that host actor.
+
+    Args:
+        call_process: Calls a method of an actor that has its own process.
+        is_lookup_slow: Returns whether the cluster would be slow to find an actor by name. The routing
+            actor is then asked for that actor's endpoint.
+    """
+
+    def __init__(
+        self, call_process: ActorMethodCaller, is_lookup_slow: Callable[[str], bool] = lambda _: False
+    ) -> None:
+        self.call_top_level_actor, self._should_ask_routing_actor = call_process, is_lookup_slow
+        self._host_by_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
+        self._actors_to_look_up: dict[str, None] = {}
+        self._lookup_batch_task: asyncio.Task[None] | None = None
+        self._lookup_lock = asyncio.Lock()
+        self._last_host_lookup_at = -_HOST_LOOKUP_BATCH_SECONDS
+
+    async def call(
+        self,
+        actor: str,
+        method: str,
+        /,
+        *arguments: object,
+        seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
+    ) -> Any:
+        """Call a method of the named actor, directly or through the host actor that runs it.
+
+        The registry is asked for the location only if a primary or replica has moved.
+        """
+        cached = self.cached_host_of_actor(actor)
+        try:
+            return await route_calls_through_host(self.call_top_level_actor, cached)(
+                actor, method, *arguments, seconds=seconds
+            )
+        except Unreachable as error:
+            if not (is_primary_or_replica(actor) and is_actor_not_running_error(error)):
+                raise
+            try:
+                host = await self.registry_proxy(
+                    min(seconds, limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+                ).locate_host_of_actor(actor)
+            except Unreachable:
+                raise error from None
+            if host == cached:
+                raise
+        self.cache_host_of_actor(actor, host)
+        return await route_calls_through_host(self.call_top_level_actor, host)(
+            actor, method, *arguments, seconds=seconds
+        )
+
+    # The hosts of guests
+
+    def cache_host_of_actor(self, actor: str, host: str) -> None:
+        """Cache which host actor runs a primary or replica. Use "" for one that has its own process."""
+        self._host_by_actor.put(actor, host)
+
+    def cached_host_of_actor(self, actor: str) -> str:
+        """Return the name of the host actor last known to run a primary or replica, or "" if there is none."""
+        return self._host_by_actor.get(actor, "")
+
+    async def locate_actor_process(self, actor: str, *, refresh: bool) -> str:
+        """Return the name of the Ray actor that runs a primary or replica: its host actor's, or else its own.
+
+        Without `refresh`, or if the registry does not respond, the result is the last known location. Never
+        raises. Use this method on one event loop only.
+
+        Lookups share calls to the registry. Hundreds of replicas lose their primaries together when a host
+        actor dies, and a call for each would starve the registry.
+        """
+        if refresh or actor not in self._host_by_actor:
+            self._actors_to_look_up[actor] = None
+            if self._lookup_batch_task is None:
+                self._lookup_batch_task = asyncio.create_task(self._run_host_lookup_batch())
+            await asyncio.shield(self._lookup_batch_task)
+        return self.cached_host_of_actor(actor) or actor
+
+    async def _run_host_lookup_batch(self) -> None:
+        async with self._lookup_lock:
+            await asyncio.sleep(self._last_host_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
+            actors, self._actors_to_look_up, self._lookup_batch_task = (
+                tuple(self._actors_to_look_up),
+                {},
+                None,
+            )
+            with contextlib.suppress(Error):  # the last known locations stay
+                hosts = await self.registry_proxy(
+                    limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+                ).locate_hosts_of_actors(actors)
+                for actor, host in zip(actors, hosts, strict=True):
+                    self.cache_host_of_actor(actor, host)
+            self._last_host_lookup_at = boottime()
+
+    # Endpoints
+
+    async def endpoint(self, actor: str) -> Endpoint:
+        """Return the named actor's current endpoint, or raise `Unreachable`.
+
+        A call that is sent before Ray has noticed the death of an actor's process fails only a second or two later,
+        when the next process may be listening already. This method therefore sends further calls meanwhile.
+        """
+        return await run_hedged_actor_lookup(partial(self._look_up_endpoint, actor), actor)
+
+    async def _look_up_endpoint(self, actor: str) -> Endpoint:
+        if self._should_ask_routing_actor(
+            actor
+        ):  # the routing actor has called every primary, replica and host
+            return await make_actor_proxy(
+                RoutingActorMethods, self.call, ROUTING_ACTOR_NAME, limits.CONNECT_TIMEOUT_SECONDS
+            ).look_up_actor_endpoint(actor)
+        return await self.ask_actor_for_endpoint(actor)
+
+    async def ask_actor_for_endpoint(self, actor: str) -> Endpoint:
+        """Ask an actor once for its network endpoint. Raises `Unreachable` if it does not respond."""
+        return await make_actor_proxy(
+            CommonActorMethods, self.call, actor, limits.CONNECT_TIMEOUT_SECONDS
+        ).endpoint()
+
+    # The registry
+
+    def registry_proxy(self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> RegistryMethods:
+        """Return a proxy for the registry whose calls time out after `seconds`."""
+        return make_actor_proxy(RegistryMethods, self.call, REGISTRY_ACTOR_NAME, seconds)
+
+    def registry_proxy_for_actors(
+        self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
+    ) -> RegistryMethodsForActors:
+        """Return a proxy for the registry's methods that primaries and followers use."""
+        return make_actor_proxy(RegistryMethodsForActors, self.call, REGISTRY_ACTOR_NAME, seconds)
+
+    async def report_primary_missing(self, database: str) -> None:
+        """Tell the registry that the database's primary is unreachable. Never raises."""
+        with contextlib.suppress(Error):
+            await self.call(REGISTRY_ACTOR_NAME, "report_primary_missing", database)
+
+    async def report_unresponsive_primaries(self, database_ids: Sequence[str]) -> Sequence[str]:
+        """Tell the registry which databases have unresponsive primaries. Never raises.
+
+        Return the reported database ids that the registry does not know.
+        """
+        try:
+            unknown: Sequence[str] = await self.call(
+                REGISTRY_ACTOR_NAME, "report_unresponsive_primaries", tuple(database_ids)
+            )
+        except Error:
+            return ()
+        return unknown
+
+    async def report_unresponsive_replica(self, replica: str) -> None:
+        """Report an unresponsive replica to the registry. Never raises."""
+        with contextlib.suppress(Error):
+            await self.call(REGISTRY_ACTOR_NAME, "report_unresponsive_replica", replica)
+
+
+async def run_hedged_actor_lookup(
+    attempt: Callable[[], Coroutine[object, object, ResultT]], actor: str
+) -> ResultT:
+    """Start an actor lookup every `ACTOR_LOOKUP_RETRY_SECONDS`, and return the first successful result.
+
+    If all attempts that were started have failed, raise the last one's error. Raise `Unreachable` at the deadline.
+    """
+    running: set[asyncio.Task[ResultT]] = set()
+    try:
+        async with asyncio.timeout(limits.CONNECT_TIMEOUT_SECONDS):
+            while True:
+                running.add(asyncio.create_task(attempt()))
+                done, running = await asyncio.wait(
+                    running, timeout=limits.ACTOR_LOOKUP_RETRY_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                )
+                succeeded = [one for one in done if one.exception() is None]
+                if succeeded or (done and not running):
+                    return (succeeded or list(done))[0].result()
+    except TimeoutError as error:
+        reason = f"the actor did not report its network address within {limits.CONNECT_TIMEOUT_SECONDS:g} s"
+        raise Unreachable(actor_display_name(actor), reason) from error
+    finally:
+        for one in running:
+            one.cancel()

@@ -1,0 +1,157 @@
+"""A connection for a thread that blocks until each response arrives, with no event loop in between."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import weakref
+
+from raylite.protocol import limits
+from raylite.protocol.errors import LimitExceeded, NoReply, Unreachable
+from raylite.protocol.query import Answer, Failure, Query
+from raylite.runtime.platform import machine
+from raylite.runtime.platform.machine import boottime, describe_exception
+from raylite.runtime.platform.signals import reraise_if_from_signal_handler
+from raylite.runtime.stream.codec import (
+    FRAME_HEADER_STRUCT,
+    GOAWAY,
+    REPLY_FRAME_KIND,
+    REQUEST_FRAME_KIND,
+    Frame,
+    FrameParser,
+    ProtocolViolation,
+    append_message_frame,
+    decode_wire_message,
+)
+from raylite.runtime.stream.handshake import ClientHandshake, Endpoint, Identity, TlsContexts
+from raylite.runtime.stream.server import RegionDelayFunction, set_dead_peer_timeout
+
+_RECV_BUFFER_BYTES = 1 << 16
+
+
+class BlockingConnection:
+    """An authenticated blocking connection to one actor, with one query in flight at a time.
+
+    Attributes:
+        is_idle: Whether every query has its response. Only then may another query be sent.
+    """
+
+    def __init__(
+        self,
+        identity: Identity,
+        endpoint: Endpoint,
+        tls: TlsContexts | None,
+        distance: RegionDelayFunction | None,
+        seconds: float,
+    ) -> None:
+        """Connect within `seconds`. Raise `Unauthorized` for a wrong key, and `Unreachable` for other failures."""
+        self._actor_name, self._creator_pid, self._last_request_number = endpoint.actor, os.getpid(), 0
+        self._simulated_delay_seconds = distance(identity.region, endpoint.region) if distance else 0.0
+        self._frame_parser = FrameParser(limits.MAX_HANDSHAKE_FRAME_BYTES)
+        self._deadline = boottime() + seconds
+        try:
+            unix_socket = (
+                machine.current_machine.connect_to_unix_socket(endpoint.host, endpoint.port)
+                if tls is None
+                else None
+            )
+            self._socket = unix_socket or socket.create_connection((endpoint.host, endpoint.port), seconds)
+            self._socket.settimeout(seconds)
+        except OSError as error:
+            reraise_if_from_signal_handler(error)
+            raise Unreachable(str(endpoint), f"could not connect: {describe_exception(error)}") from error
+        with contextlib.ExitStack() as undo:
+            undo.callback(lambda: self._socket.close())  # noqa: PLW0108 - TLS replaces the socket
+            try:
+                set_dead_peer_timeout(self._socket)
+                if unix_socket is None:
+                    self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                if tls is not None:
+                    self._socket = tls.client.wrap_socket(self._socket, server_hostname=endpoint.host)
+                handshake = ClientHandshake(identity, endpoint)
+                self._socket.sendall(handshake.encode_hello())
+                _, proof = handshake.receive(self._read_frame())
+                self._socket.sendall(proof)
+            except (OSError, ProtocolViolation) as error:
+                reraise_if_from_signal_handler(error)
+                raise Unreachable(str(endpoint), f"could not connect: {describe_exception(error)}") from error
+            undo.pop_all()
+        self._frame_parser.max_frame_bytes = limits.MAX_FRAME_BYTES
+        self.is_idle = True
+        weakref.finalize(self, self._socket.close).atexit = False  # exit handlers may still run queries
+
+    def send(self, query: Query, seconds: float) -> None:
+        """Send a query within `seconds`. After a raylite `Error`, the actor has not received it."""
+        if os.getpid() != self._creator_pid:
+            raise Unreachable(
+                self._actor_name,
+                "the connection cannot be used, because it was opened before this process forked",
+            )
+        request = bytearray()
+        size = append_message_frame(request, REQUEST_FRAME_KIND, self._last_request_number + 1, query)
+        if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
+            raise LimitExceeded(
+                "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
+            )
+        self.is_idle = False
+        self._last_request_number += 1
+        if self._simulated_delay_seconds:
+            machine.current_machine.sleep(self._simulated_delay_seconds)
+        try:
+            self._socket.settimeout(seconds)
+            self._socket.sendall(request)
+        except OSError as error:  # the actor discards an incomplete frame
+            reraise_if_from_signal_handler(error)
+            self.shut_down()
+            raise Unreachable(
+                self._actor_name, f"could not send the query: {describe_exception(error)}"
+            ) from error
+
+    def receive(self, seconds: float) -> Answer | Failure | None:
+        """Return the response to the query, or raise `NoReply`. Raise `Unreachable` if the query never ran.
+
+        Return None if the response is still incomplete after `seconds`. A later call continues to wait for it.
+        """
+        self._deadline = boottime() + seconds
+        try:
+            frame = self._read_frame()
+            if frame.kind == GOAWAY and frame.request_number < self._last_request_number:
+                raise Unreachable(self._actor_name, "the actor stopped before it received the query")
+            response = decode_wire_message(frame.payload)
+            is_reply = frame.kind == REPLY_FRAME_KIND and frame.request_number == self._last_request_number
+            if not is_reply or not isinstance(response, (Answer, Failure)):
+                raise ProtocolViolation(
+                    f"expected the response to the query, received a frame of kind {frame.kind}"
+                )
+        except (OSError, ProtocolViolation) as error:
+            reraise_if_from_signal_handler(error)
+            if isinstance(error, TimeoutError):
+                return None
+            self.shut_down()
+            raise NoReply(
+                self._actor_name, f"no reply to the query arrived ({describe_exception(error)})"
+            ) from error
+        self.is_idle = True
+        return response
+
+    def shut_down(self) -> None:
+        """End the connection, and wake a thread that waits on it. Any thread may call this, repeatedly.
+
+        The descriptor stays open until this object is collected, so that such a thread never uses a reused one.
+        """
+        if os.getpid() == self._creator_pid:
+            try:  # `SSLSocket.shutdown` would switch the other thread to plain text
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+            except OSError as error:
+                reraise_if_from_signal_handler(error)
+
+    def _read_frame(self) -> Frame:
+        """Read the next frame before the deadline."""
+        while (frame := self._frame_parser.next_frame()) is None:
+            self._socket.settimeout(max(0.001, self._deadline - boottime()))
+            data = self._socket.recv(_RECV_BUFFER_BYTES)
+            if not data:
+                raise ConnectionError("the peer closed the connection")
+            self._frame_parser.feed(data)
+        return frame

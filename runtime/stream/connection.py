@@ -1,0 +1,706 @@
+"""An authenticated connection, with numbered and pipelined requests in both directions and replies in any order.
+
+The handler receives requests in the order in which they were sent, and each request gets exactly one reply.
+Sending never blocks: `send_with_callback` takes a callback, which is called exactly once, later. All requests and
+replies that are queued in one turn of the event loop are sent in one write.
+
+A side has at most MAX_REQUESTS_PER_CONNECTION requests in flight, and a peer stops reading above that number. A side
+that respects the limit is therefore always read, and two full connections cannot deadlock. Replies are held
+back while the peer does not read. Only the event loop's thread may use the classes in this module.
+
+An orderly stop ends with a GOAWAY frame, as in HTTP/2. The frame names the last request that the handler got,
+so the peer can safely send its later requests elsewhere. A crash leaves the outcome of all pending requests
+unknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Protocol, TypeVar
+
+import msgspec
+
+from raylite.protocol import limits
+from raylite.protocol.errors import Error, LimitExceeded, NoReply, OutcomeUnknown, Overloaded, Unreachable
+from raylite.protocol.query import Failure, error_from_failure, error_to_failure
+from raylite.runtime.platform.machine import boottime, describe_exception
+from raylite.runtime.stream.codec import (
+    COMPRESSED,
+    EMPTY_REPLY_FRAME_KIND,
+    FRAME_HEADER_STRUCT,
+    GOAWAY,
+    PING,
+    PONG,
+    REPLY_FRAME_KIND,
+    REQUEST_FRAME_KIND,
+    FrameParser,
+    ProtocolViolation,
+    WireMessage,
+    append_frame,
+    append_message_frame,
+    decode_wire_message,
+)
+from raylite.runtime.stream.compression import FrameCompressor
+from raylite.runtime.stream.handshake import ACTOR_STOPPED_REASON, Peer
+
+_ReplyT = TypeVar("_ReplyT")
+HandlerResult = Awaitable[WireMessage | None] | WireMessage | None
+RequestHandler = Callable[["Connection", WireMessage], HandlerResult]
+"""Handles one request without blocking, and returns the reply, an awaitable of it, or None for an empty reply.
+
+A raylite error that it raises becomes the reply. Any other exception ends the connection and goes to
+`on_crash`.
+"""
+ReplyCallback = Callable[[WireMessage | Error | None], None]
+"""A callback that receives a request's reply, its error, or None for an empty reply."""
+UnexpectedErrorCallback = Callable[[BaseException], None]
+BytesLike = bytes | bytearray | memoryview
+_TIMER_RESOLUTION_SECONDS = 0.001
+"""The resolution of uvloop's timers. A delayed write may be sent this much early, together with earlier ones."""
+
+
+class Flushable(Protocol):
+    """An object with buffered output, which a `WriteBatcher` flushes."""
+
+    def flush(self) -> None:
+        """Write the queued bytes."""
+
+
+class WriteBatcher:
+    """Batches writes, like TCP_CORK: each connection that uses the batcher sends its queued frames in one write.
+
+    The writes happen at the next `flush`, at the latest in the next turn of the event loop. Multiplexed
+    sockets are flushed last, because the connections on their channels write into them.
+
+    Attributes:
+        is_multiplexed_flush_paused: Set while a multiplexed socket handles a batch of frames, or a primary ticks.
+            `flush` then leaves all such sockets for later.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.is_multiplexed_flush_paused = False
+        self._multiplexed_sockets_to_flush: deque[Flushable] = deque()
+        self._loop = loop
+        self._buffers_to_flush: list[SendBuffer] = []
+
+    def add_send_buffer(self, outgoing: SendBuffer) -> None:
+        """Schedule a flush of a connection's send buffer."""
+        if not self._buffers_to_flush:
+            self._loop.call_soon(self.flush)
+        self._buffers_to_flush.append(outgoing)
+
+    def add_multiplexed_socket(self, shared_socket: Flushable) -> None:
+        """Schedule a flush of a multiplexed socket, which follows the flushes of all send buffers."""
+        if not self._multiplexed_sockets_to_flush:
+            self._loop.call_soon(self.flush)
+        self._multiplexed_sockets_to_flush.append(shared_socket)
+
+    def flush(self) -> None:
+        """Write all queued frames. If one connection raises, the others are flushed in the next turn of the loop."""
+        if self._buffers_to_flush:
+            queued, self._buffers_to_flush = deque(self._buffers_to_flush), []
+            try:
+                while queued:
+                    queued.popleft().flush()
+            finally:
+                for outgoing in queued:
+                    self.add_send_buffer(outgoing)
+        if self._multiplexed_sockets_to_flush and not self.is_multiplexed_flush_paused:
+            try:
+                while self._multiplexed_sockets_to_flush:
+                    self._multiplexed_sockets_to_flush.popleft().flush()
+            finally:
+                if self._multiplexed_sockets_to_flush:
+                    self._loop.call_soon(self.flush)
+
+
+class SendBuffer:
+    """The outgoing frames of one socket or channel, with an optional simulated one-way `delay` in seconds.
+
+    Attributes:
+        bytes_in_simulated_delay: The bytes that are waiting out the simulated delay.
+        is_writing_paused: Whether the transport holds more than SOCKET_WRITE_BUFFER_BYTES that the peer has not read.
+        last_sent_request_number: The highest number of this side's requests that was handed to the transport.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        transport: asyncio.Transport,
+        write_batcher: WriteBatcher,
+        delay: float = 0.0,
+        compressor: FrameCompressor | None = None,
+    ) -> None:
+        self._compressor = compressor
+        self.is_writing_paused = False
+        self.last_sent_request_number = 0
+        self._loop, self._transport, self._write_batcher, self._simulated_delay_seconds = (
+            loop,
+            transport,
+            write_batcher,
+            delay,
+        )
+        self._buffer = bytearray()
+        self._last_queued_request_number = 0
+        self._writes_in_simulated_delay: deque[tuple[float, int, bytearray]] = deque()
+        self.bytes_in_simulated_delay = 0
+        self._simulated_delay_timer: asyncio.TimerHandle | None = None
+        transport.set_write_buffer_limits(high=limits.SOCKET_WRITE_BUFFER_BYTES)
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of bytes that the operating system has not accepted yet."""
+        return len(self._buffer) + self.bytes_in_simulated_delay + self._transport.get_write_buffer_size()
+
+    def queue_frame(
+        self, kind: int, number: int, payload: WireMessage | None = None, *, is_request: bool = False
+    ) -> None:
+        """Encode a frame and queue it for the next flush of the `WriteBatcher`.
+
+        With `is_request`, `number` becomes `last_sent_request_number` once the transport has the frame.
+
+        Raises `LimitExceeded` if the frame exceeds `MAX_FRAME_BYTES`, and the errors of `append_message_frame`
+        if the payload cannot be encoded. After an error nothing is queued.
+        """
+        if not self._buffer:
+            self._write_batcher.add_send_buffer(self)
+        if payload is None:
+            append_frame(self._buffer, kind, number)
+        else:
+            start = len(self._buffer)
+            size = append_message_frame(self._buffer, kind, number, payload)
+            if size + FRAME_HEADER_STRUCT.size > limits.MAX_FRAME_BYTES:
+                del self._buffer[start:]
+                raise LimitExceeded(
+                    "the encoded request", size, limits.MAX_FRAME_BYTES - FRAME_HEADER_STRUCT.size, "bytes"
+                )
+        if is_request:
+            self._last_queued_request_number = number
+        if len(self._buffer) > limits.SOCKET_WRITE_BUFFER_BYTES:
+            self.flush()
+
+    def queue_encoded_frame(self, kind: int, number: int, payload: BytesLike) -> None:
+        """Queue a frame whose payload is already encoded. The caller, a multiplexed socket, must then call `flush`."""
+        append_frame(self._buffer, kind, number, payload)
+        if len(self._buffer) > limits.SOCKET_WRITE_BUFFER_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Hand the queued frames to the transport, or start their simulated delay."""
+        if not self._buffer:
+            return
+        data, self._buffer = self._buffer, bytearray()
+        if self._simulated_delay_seconds:
+            self._writes_in_simulated_delay.append(
+                (self._loop.time() + self._simulated_delay_seconds, self._last_queued_request_number, data)
+            )
+            self.bytes_in_simulated_delay += len(data)
+            self._start_simulated_delay_timer()
+        else:
+            self.last_sent_request_number = self._last_queued_request_number
+            try:
+                self._transport.write(self._compressed(data) if self._compressor else data)
+            except RuntimeError:  # uvloop raises this on a closed transport, and `connection_lost` follows
+                return
+
+    def flush_skipping_simulated_delay(self) -> None:
+        """Hand all queued and delayed frames to the transport at once."""
+        self._buffer = bytearray().join(
+            [*(data for _, _, data in self._writes_in_simulated_delay), self._buffer]
+        )
+        self._writes_in_simulated_delay.clear()
+        self._simulated_delay_seconds, self.bytes_in_simulated_delay = 0.0, 0
+        self.flush()
+
+    def discard_frames(self) -> None:
+        """Discard all queued and delayed frames."""
+        self._buffer.clear()
+        self._writes_in_simulated_delay.clear()
+        self.bytes_in_simulated_delay = 0
+        if self._simulated_delay_timer is not None:
+            self._simulated_delay_timer.cancel()
+
+    def _compressed(self, frames: bytearray) -> bytearray:
+        if self._compressor is None or not self._compressor.should_compress(len(frames)):
+            return frames
+        compressed = bytearray()
+        for block in self._compressor.compress(frames):
+            append_frame(compressed, COMPRESSED, 0, block)
+        return compressed
+
+    def _start_simulated_delay_timer(self) -> None:
+        if self._simulated_delay_timer is None:
+            self._simulated_delay_timer = self._loop.call_at(
+                self._writes_in_simulated_delay[0][0], self._send_writes_after_simulated_delay
+            )
+
+    def _send_writes_after_simulated_delay(self) -> None:
+        self._simulated_delay_timer = None
+        now = self._loop.time() + _TIMER_RESOLUTION_SECONDS
+        while self._writes_in_simulated_delay and self._writes_in_simulated_delay[0][0] <= now:
+            _, self.last_sent_request_number, data = self._writes_in_simulated_delay.popleft()
+            self.bytes_in_simulated_delay -= len(data)
+            self._transport.write(self._compressed(data))
+        if self._writes_in_simulated_delay:
+            self._start_simulated_delay_timer()
+
+
+class DeferredReply(asyncio.Future[_ReplyT]):
+    """A future that a handler returns in place of a reply. The connection sends the reply as soon as it is resolved.
+
+    Other callers can await it like any future. The connection sets `send_reply_callback`, which avoids a turn of the
+    event loop.
+    """
+
+    send_reply_callback: Callable[[_ReplyT], None] | None = None
+
+    def resolve(self, reply: _ReplyT) -> None:
+        """Set the reply and send it, unless the future is already done."""
+        if not self.done():
+            self.set_result(reply)
+            if self.send_reply_callback is not None:
+                self.send_reply_callback(reply)
+
+
+_ReplyCallbackOrFuture = ReplyCallback | asyncio.Future[WireMessage | None]
+
+
+class Connection(asyncio.Protocol):
+    """An authenticated request/reply connection to `peer`, created by `connect` or by a `Server`.
+
+    A closed connection never reopens.
+
+    If the connection itself fails a request with `Unreachable`, `Overloaded`, `LimitExceeded` or
+    `ParameterError`, the peer did not run the request. After `NoReply` it may have. All other errors are the
+    peer's replies. `on_crash` receives any exception of a handler or callback that is not a raylite error,
+    after the connection has ended.
+
+    Attributes:
+        unanswered_incoming_count: The number of the peer's requests whose replies have not been sent yet.
+        waits_for_peer_close: Whether `begin_shutdown` waits for the peer to close first. A socket that closes while
+            requests still arrive is reset, and the peer may then lose the last replies and the GOAWAY.
+    """
+
+    def __init__(
+        self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, handler: RequestHandler,
+        on_crash: UnexpectedErrorCallback,
+        *, write_batcher: WriteBatcher, delay: float = 0.0, compressor: FrameCompressor | None = None,
+    ) -> None:  # fmt: skip
+        self.peer, self.unanswered_incoming_count, self.waits_for_peer_close = peer, 0, False
+        loop = self._loop = asyncio.get_running_loop()
+        self._transport, self._frame_parser, self._request_handler, self._on_unexpected_error = (
+            transport,
+            frames,
+            handler,
+            on_crash,
+        )
+        self._write_batcher, self._send_buffer = (
+            write_batcher,
+            SendBuffer(loop, transport, write_batcher, delay, compressor),
+        )
+        self._last_outgoing_request_number = self._last_handled_request_number = 0
+        self._reply_waiters_by_request_number: dict[int, _ReplyCallbackOrFuture] = {}
+        self._pong_futures: dict[int, asyncio.Future[None]] = {}
+        self._replies_awaiting_buffer_space: deque[tuple[int, WireMessage | None, int]] = deque()
+        self._handler_tasks: dict[asyncio.Future[WireMessage | None], None] = {}
+        self._is_reading, self._rejects_incoming_requests = True, False
+        self._close_reason: str | None = None
+        self._closed_future: asyncio.Future[str] = loop.create_future()
+        self._transport_closed_event = asyncio.Event()
+        self._close_timeout_timer: asyncio.TimerHandle | None = None
+
+    def __repr__(self) -> str:
+        return f"<connection to {self.peer.actor_name}{'' if self.is_open else f', {self._close_reason}'}>"
+
+    # Sending requests
+
+    def send_with_callback(self, message: WireMessage, on_reply: _ReplyCallbackOrFuture) -> None:
+        """Send a request, and pass its reply, its error, or None for an empty reply to `on_reply`.
+
+        `on_reply` is a callback or a future. It gets the result exactly once, and never during this call.
+        """
+        refusal = self._error_preventing_send()
+        if refusal is None:
+            try:
+                self._send_buffer.queue_frame(
+                    REQUEST_FRAME_KIND, self._last_outgoing_request_number + 1, message, is_request=True
+                )
+            except Error as error:
+                refusal = error
+            else:
+                self._last_outgoing_request_number += 1
+                self._reply_waiters_by_request_number[self._last_outgoing_request_number] = on_reply
+                return
+        self._loop.call_soon(self._deliver_error, on_reply, refusal)
+
+    def start_request(self, message: WireMessage) -> asyncio.Future[WireMessage | None]:
+        """Send a request, and return a future of its reply with no timeout. Cancelling it does not stop the request."""
+        waiting: asyncio.Future[WireMessage | None] = self._loop.create_future()
+        self.send_with_callback(message, waiting)
+        return waiting
+
+    async def call(
+        self, message: WireMessage, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
+    ) -> WireMessage | None:
+        """Send a request and return the peer's reply, or None for an empty reply.
+
+        If the peer replies with an error, that error is raised. Raises `NoReply` on timeout.
+        """
+        reply = await self.request(message, seconds)
+        if isinstance(reply, Failure):
+            raise error_from_failure(reply)
+        return reply
+
+    async def request(
+        self, message: WireMessage, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
+    ) -> WireMessage | None:
+        """Send a request and return its reply, or None for an empty reply. Raise `NoReply` after `seconds`.
+
+        An error reply is returned as a `Failure`, which also carries a bookmark. `call` raises it instead.
+        """
+        return await self._wait_with_timeout(self.start_request(message), seconds)
+
+    async def ping(self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> float:
+        """Return the round-trip time to the peer's event loop, in seconds. Raise `NoReply` after `seconds`."""
+        if (refusal := self._error_preventing_send()) is not None:
+            raise refusal
+        waiting: asyncio.Future[None] = self._loop.create_future()
+        self._last_outgoing_request_number += 1
+        self._pong_futures[self._last_outgoing_request_number] = waiting
+        begin = boottime()  # uvloop's own clock counts in milliseconds
+        self._send_buffer.queue_frame(PING, self._last_outgoing_request_number, is_request=True)
+        self._send_buffer.flush()
+        await self._wait_with_timeout(waiting, seconds)
+        return boottime() - begin
+
+    @property
+    def pending_request_count(self) -> int:
+        """The number of this side's requests that have no reply yet, including those whose caller gave up."""
+        return len(self._reply_waiters_by_request_number) + len(self._pong_futures)
+
+    # Closing
+
+    @property
+    def is_open(self) -> bool:
+        """Whether requests can still be sent."""
+        return self._close_reason is None
+
+    @property
+    def close_reason_future(self) -> asyncio.Future[str]:
+        """A future of the reason for which the connection ended. Cancelling it does not affect other waiters."""
+        return asyncio.shield(self._closed_future)
+
+    def on_closed(self, callback: Callable[[str], None]) -> None:
+        """Call `callback` with the reason soon after the connection has ended."""
+        self._closed_future.add_done_callback(lambda closed: callback(closed.result()))
+
+    def on_closed_and_handlers_done(self, callback: Callable[[], object]) -> None:
+        """Call `callback` soon after the connection has ended and the coroutines of its handlers have returned."""
+
+        def check(_: object) -> None:
+            if all(task.done() for task in self._handler_tasks):
+                callback()
+            else:
+                asyncio.gather(*self._handler_tasks, return_exceptions=True).add_done_callback(check)
+
+        self._closed_future.add_done_callback(check)
+
+    def reject_incoming_requests(self, actor: str, reason: str) -> None:
+        """Stop serving the peer: reject new requests with `Unreachable`, and answer running ones with errors.
+
+        Responses that are already queued are still sent, and this side can still send its own requests.
+        """
+
+        def reject(connection: Connection, payload: WireMessage) -> None:
+            raise Unreachable(actor, reason)
+
+        if not self._rejects_incoming_requests:
+            while self._replies_awaiting_buffer_space:
+                self._send_reply(*self._replies_awaiting_buffer_space.popleft())
+        self._request_handler, self._rejects_incoming_requests = reject, True
+
+    def abort_with_requests_undelivered(self, reason: str) -> None:
+        """End a connection whose peer has received nothing. Pending requests fail with `Unreachable`."""
+        self._send_buffer.last_sent_request_number = 0
+        self.abort(reason)
+
+    def close(self, reason: str = "the connection was closed by the calling process") -> None:
+        """Close the connection and fail pending requests. Queued bytes may still be sent, and handlers keep running."""
+        if self._close_reason is None:
+            self._send_buffer.flush()
+            self._mark_closed_and_fail_requests(reason)
+            self._transport.close()
+            self._close_timeout_timer = self._loop.call_later(
+                limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, self._transport.abort
+            )
+
+    def abort(self, reason: str) -> None:
+        """Close the connection at once, and discard its queued bytes."""
+        if self._close_reason is None:
+            self._mark_closed_and_fail_requests(reason)
+        self._transport.abort()
+
+    async def stop(self) -> None:
+        """Close the connection, cancel its running request handlers, and wait for the transport and the handlers."""
+        self.begin_shutdown()
+        await self.wait_stopped()
+
+    def begin_shutdown(self) -> None:
+        """Start an orderly close, and cancel the running request handlers except the one that calls this.
+
+        As in HTTP/2, a final GOAWAY frame tells the peer which of its requests never ran.
+        """
+        if self._close_reason is None:
+            self._send_buffer.queue_frame(GOAWAY, self._last_handled_request_number)
+            self._send_buffer.flush_skipping_simulated_delay()
+            self._mark_closed_and_fail_requests("the connection was closed for a shutdown")
+            if not self.waits_for_peer_close:
+                self._transport.close()
+            elif not self._is_reading:
+                self._transport.resume_reading()
+            self._close_timeout_timer = self._loop.call_later(
+                limits.CONNECTION_CLOSE_TIMEOUT_SECONDS, self._transport.abort
+            )
+        for task in self._handler_tasks_except_current():
+            task.cancel()
+
+    async def wait_stopped(self) -> None:
+        """Wait until the transport has closed and the handlers that `begin_shutdown` cancelled have ended."""
+        await asyncio.gather(*self._handler_tasks_except_current(), return_exceptions=True)
+        await self._transport_closed_event.wait()
+
+    # Called by the transport
+
+    def data_received(self, data: bytes) -> None:
+        """Add received bytes to the frame parser, and handle every complete frame."""
+        if self._close_reason is None:
+            self._frame_parser.feed(data)
+            self.handle_received_frames()
+
+    def pause_writing(self) -> None:
+        """Stop sending replies and queue them instead, because the transport's buffer is full."""
+        self._send_buffer.is_writing_paused = True
+
+    def resume_writing(self) -> None:
+        """Send the replies that were held back, because the transport's buffer has drained."""
+        self._send_buffer.is_writing_paused = False
+        while self._replies_awaiting_buffer_space and not self._send_buffer.is_writing_paused:
+            self._send_or_queue_reply(*self._replies_awaiting_buffer_space.popleft())
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Fail pending requests, because the transport has closed."""
+        if self._close_reason is None:
+            self._mark_closed_and_fail_requests(
+                f"connection lost: {describe_exception(exc)}" if exc else "the peer closed the connection"
+            )
+        if self._close_timeout_timer is not None:
+            self._close_timeout_timer.cancel()
+        self._transport_closed_event.set()
+
+    # Internals
+
+    def handle_received_frames(self) -> None:
+        """Handle the received frames and flush the replies. Reading pauses if too many requests are unanswered."""
+        try:
+            while (
+                self._is_reading
+                and self._close_reason is None
+                and (frame := self._frame_parser.next_frame()) is not None
+            ):
+                kind, number, payload = frame
+                if kind == REPLY_FRAME_KIND:
+                    self._deliver_reply(
+                        self._reply_waiters_by_request_number.pop(number, None), decode_wire_message(payload)
+                    )
+                elif kind == REQUEST_FRAME_KIND:
+                    self._handle_request(number, decode_wire_message(payload))
+                elif kind == EMPTY_REPLY_FRAME_KIND:
+                    self._deliver_reply(self._reply_waiters_by_request_number.pop(number, None), None)
+                elif kind == PONG:
+                    self._deliver_reply(self._pong_futures.pop(number, None), None)
+                elif kind == PING:
+                    self.unanswered_incoming_count += 1
+                    self._send_or_queue_reply(number, None, PONG)
+                elif kind == GOAWAY:
+                    self._send_buffer.last_sent_request_number = min(
+                        self._send_buffer.last_sent_request_number, number
+                    )
+                    self.abort(ACTOR_STOPPED_REASON)
+                    break
+                else:
+                    raise ProtocolViolation(f"unexpected frame kind {kind}")
+                if self.unanswered_incoming_count > limits.MAX_REQUESTS_PER_CONNECTION:
+                    self._is_reading = False
+                    self._transport.pause_reading()
+        except ProtocolViolation as violation:
+            self.abort(f"protocol violation: {violation}")
+        except Exception as error:  # noqa: BLE001 - a handler's bug goes to on_crash, not into the event loop
+            self._abort_and_report_crash(error)
+        else:
+            self._write_batcher.flush()
+
+    def _handler_tasks_except_current(self) -> list[asyncio.Future[WireMessage | None]]:
+        return [task for task in self._handler_tasks if task is not asyncio.current_task()]
+
+    def _error_preventing_send(self) -> Error | None:
+        """Return the error that prevents sending a request now, or None if a request can be sent.
+
+        The connection may be closed, or have too many requests in flight or too many unsent bytes. Unsent bytes
+        are checked only while the transport is paused or a simulated network delay holds writes back.
+        """
+        if self._close_reason is not None:
+            return Unreachable(self.peer.actor_name, self._close_reason)
+        if (
+            len(self._reply_waiters_by_request_number) + len(self._pong_futures)
+            >= limits.MAX_REQUESTS_PER_CONNECTION
+        ):
+            return Overloaded(
+                f"the connection to {self.peer.actor_name} has reached its limit of "
+                f"{limits.MAX_REQUESTS_PER_CONNECTION:,} requests in flight",
+                limits.MAX_REQUESTS_PER_CONNECTION,
+            )
+        has_backlog = self._send_buffer.is_writing_paused or self._send_buffer.bytes_in_simulated_delay
+        if has_backlog and self._send_buffer.unsent_bytes > limits.MAX_UNSENT_BYTES_PER_CONNECTION:
+            return Overloaded(
+                f"the send buffer of the connection to {self.peer.actor_name} is full "
+                f"({limits.MAX_UNSENT_BYTES_PER_CONNECTION:,} "
+                "bytes)",
+                limits.MAX_UNSENT_BYTES_PER_CONNECTION,
+            )
+        return None
+
+    def _deliver_reply(
+        self,
+        waiting: _ReplyCallbackOrFuture | asyncio.Future[None] | None,
+        result: WireMessage | Error | None,
+    ) -> None:
+        """Pass a reply or an error to the request's callback or future. A callback's exception propagates."""
+        if waiting is None:
+            raise ProtocolViolation("received a response that matches no pending request")
+        if not isinstance(waiting, asyncio.Future):
+            waiting(error_from_failure(result) if isinstance(result, Failure) else result)
+        elif waiting.done():
+            return
+        elif isinstance(result, Error):
+            waiting.set_exception(result)
+        else:
+            waiting.set_result(result)  # type: ignore[arg-type]  # a pong has none
+
+    def _deliver_error(self, waiting: _ReplyCallbackOrFuture | asyncio.Future[None], error: Error) -> None:
+        try:
+            self._deliver_reply(waiting, error)
+        except Exception as raised:  # noqa: BLE001 - a callback's bug goes to on_crash, not into the event loop
+            self._abort_and_report_crash(raised)
+
+    async def _wait_with_timeout(self, waiting: asyncio.Future[_ReplyT], seconds: float) -> _ReplyT:
+        timeout_error = NoReply(self.peer.actor_name, f"no reply within {seconds:g} s")
+        timer = self._loop.call_later(seconds, _fail_future_if_pending, waiting, timeout_error)
+        try:
+            return await waiting
+        finally:
+            timer.cancel()
+
+    def _handle_request(self, number: int, message: WireMessage) -> None:
+        self.unanswered_incoming_count += 1
+        if not self._rejects_incoming_requests:
+            self._last_handled_request_number = number
+        try:
+            reply = self._request_handler(self, message)
+        except Error as error:
+            reply = error_to_failure(error)
+        if isinstance(reply, DeferredReply) and not reply.done():
+            reply.send_reply_callback = partial(self._send_or_queue_reply, number)
+            return
+        if reply is None or isinstance(reply, msgspec.Struct):
+            self._send_or_queue_reply(number, reply)
+            return
+        future = asyncio.ensure_future(reply)
+        if future is not reply:
+            self._handler_tasks[future] = None
+            future.add_done_callback(self._handler_tasks.pop)
+        future.add_done_callback(partial(self._on_handler_finished, number))
+
+    def _on_handler_finished(self, number: int, future: asyncio.Future[WireMessage | None]) -> None:
+        """Send the reply of an asynchronous handler that has finished."""
+        if future.cancelled():
+            reply: WireMessage | None = error_to_failure(
+                NoReply("the request was cancelled", "the server had already started to run it")
+            )
+        elif (error := future.exception()) is None:
+            reply = future.result()
+        elif isinstance(error, Error):
+            reply = error_to_failure(error)
+        else:
+            self._abort_and_report_crash(error)
+            return
+        self._send_or_queue_reply(number, reply)
+
+    def _send_or_queue_reply(
+        self, number: int, reply: WireMessage | None, kind: int = REPLY_FRAME_KIND
+    ) -> None:
+        """Send a reply, or queue it while the transport's write buffer is full."""
+        if self._close_reason is not None:
+            return
+        if self._send_buffer.is_writing_paused:
+            self._replies_awaiting_buffer_space.append((number, reply, kind))
+        else:
+            self._send_reply(number, reply, kind)
+
+    def _send_reply(self, number: int, reply: WireMessage | None, kind: int) -> None:
+        if self._rejects_incoming_requests and kind == REPLY_FRAME_KIND and not isinstance(reply, Failure):
+            reply = error_to_failure(stopped_before_reply_error())
+        if reply is None and kind == REPLY_FRAME_KIND:
+            kind = EMPTY_REPLY_FRAME_KIND
+        try:
+            self._send_buffer.queue_frame(kind, number, reply)
+        except LimitExceeded as error:
+            sizes = f"{error.size:,} bytes (limit: {error.limit:,})"
+            self._send_buffer.queue_frame(
+                kind, number, error_to_failure(OutcomeUnknown("the response is too large to send", sizes))
+            )
+        except (ValueError, TypeError, OverflowError) as error:
+            self._abort_and_report_crash(error)
+            return
+        self.unanswered_incoming_count -= 1
+        if not self._is_reading and self.unanswered_incoming_count == limits.MAX_REQUESTS_PER_CONNECTION // 2:
+            self._loop.call_soon(self._resume_reading)
+
+    def _resume_reading(self) -> None:
+        if self._close_reason is None and not self._is_reading:
+            self._is_reading = True
+            self._transport.resume_reading()
+            self.handle_received_frames()
+
+    def _abort_and_report_crash(self, error: BaseException) -> None:
+        self.abort(f"the connection was closed after an internal error: {error!r}")
+        self._on_unexpected_error(error)
+
+    def _mark_closed_and_fail_requests(self, reason: str) -> None:
+        """Fail every pending request: with `Unreachable` if the peer cannot have run it, and otherwise `NoReply`."""
+        self._close_reason, last_sent = reason, self._send_buffer.last_sent_request_number
+        self._frame_parser = FrameParser(0)
+        self._send_buffer.discard_frames()
+        self._replies_awaiting_buffer_space.clear()
+        lost: dict[int, _ReplyCallbackOrFuture | asyncio.Future[None]] = {
+            **self._reply_waiters_by_request_number,
+            **self._pong_futures,
+        }
+        self._reply_waiters_by_request_number.clear()
+        self._pong_futures.clear()
+        for number, waiting in lost.items():
+            kind = NoReply if number <= last_sent else Unreachable
+            self._loop.call_soon(self._deliver_error, waiting, kind(self.peer.actor_name, reason))
+        self._closed_future.set_result(reason)
+
+
+def stopped_before_reply_error() -> NoReply:
+    """Return the error that an actor sends instead of a request's result once it has been fenced (told to stop)."""
+    return NoReply("the actor stopped before it responded", "it had already started to run the request")
+
+
+def _fail_future_if_pending(waiting: asyncio.Future[_ReplyT], error: Error) -> None:
+    if not waiting.done():
+        waiting.set_exception(error)

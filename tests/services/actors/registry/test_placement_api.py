@@ -1,0 +1,39 @@
+"""The `placement` argument of the Python API, against `raylite.local()`."""
+
+import pytest
+
+import raylite
+from raylite import dbapi
+from raylite.actors.registry.registry import Registry
+from raylite.client import api
+from raylite.router.background import background
+
+
+def test_placement_reaches_the_registry(monkeypatch):
+    created, create = {}, Registry.create
+
+    async def record(registry, name, *arguments, **options):
+        entry = await create(registry, name, *arguments, **options)
+        created[name] = entry.placement_mode
+        return entry
+
+    monkeypatch.setattr(Registry, "create", record)
+    with raylite.local(settings=raylite.Config(), placement="dedicated"):
+        assert api.settings().config.placement == "dedicated"
+        raylite.init(placement="dedicated")
+        with pytest.raises(raylite.NotAllowed, match="placement"):
+            raylite.init(placement="shared")
+        raylite.connect("a", create=True)
+        raylite.connect("a", create=True, placement="shared")
+        raylite.connect("b", create=True, placement="shared")
+        dbapi.connect("c", create=True, placement="dedicated").close()
+        background.run(api.create_database("d", placement="shared"))
+        with pytest.raises(raylite.ParameterError, match="not a placement"):
+            raylite.connect("e", create=True, placement="hosted")
+    assert created == {"a": "auto", "b": "shared", "c": "dedicated", "d": "shared"}
+
+
+def test_invalid_placement_starts_nothing():
+    with pytest.raises(raylite.ParameterError, match="not a placement"):
+        raylite.local(placement="hosted")
+    assert not api.uses_in_process_system()

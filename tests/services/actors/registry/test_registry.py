@@ -1,0 +1,523 @@
+"""The registry with real followers, and a cluster of names: what it makes, whom it starts, and what it says."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+import pytest
+import uvloop
+from tests.services.actors.primary.test_system import until
+from tests.services.local_system import LocalSystem
+from tests.unit.cluster_world import FakeCluster
+
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper
+from raylite.actors.registry.overview import find_followers_holding_logs
+from raylite.actors.registry.registry import Registry
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.config import Config
+from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, InvalidName, Unreachable
+from raylite.protocol.quorum import Member, Members
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerLocation, Node, PrimaryConfig
+from raylite.runtime.ports.cluster import ActorProcessState
+
+NODES = [Node(str(number), ("enam", "weur", "apac")[number % 3]) for number in range(6)]
+
+
+Event = Callable[[str], Awaitable[None]]
+
+
+async def nothing(actor: str) -> None:
+    pass
+
+
+class EventfulCluster(FakeCluster):
+    """Something happens when it is asked where an actor is, or is to end one."""
+
+    on_look: Event = staticmethod(nothing)
+    on_kill: Event = staticmethod(nothing)
+
+    async def actor_process_state(self, actor: str) -> ActorProcessState:
+        await self.on_look(actor)
+        return await super().actor_process_state(actor)
+
+    async def kill_actor(self, actor: str) -> None:
+        await super().kill_actor(actor)
+        await self.on_kill(actor)
+
+
+class World:
+    """A registry over six followers, each on a node of its own."""
+
+    def __init__(self, directory: Path) -> None:
+        self.system, self.cluster = LocalSystem(directory), EventfulCluster(NODES)
+        self.system.settings = msgspec.structs.replace(
+            self.system.settings, config=Config(placement="dedicated")
+        )
+        self.sites = [FollowerLocation(f"follower:{node.id}", node.id, node.region) for node in NODES]
+
+    async def start(self) -> None:
+        await self.system.start()
+        self.system.start_follower(5)
+        await self.registry().ready()
+
+    def registry(self, directory: str = "registry") -> Registry:
+        """Starts one, as if its database were the one that the system has."""
+        system = self.system
+        config = PrimaryConfig(
+            system.database_id, "_registry", system.members, "enam", str(system.directory / directory)
+        )
+        made = Registry(config, system.settings, system.surroundings, self.cluster, self.sites)
+        system.surroundings.services[REGISTRY_ACTOR_NAME] = made
+        return made
+
+    @property
+    def now(self) -> Registry:
+        found = self.system.surroundings.services[REGISTRY_ACTOR_NAME]
+        assert isinstance(found, Registry)
+        return found
+
+    async def survey(self) -> None:
+        """Have the registry notice a change of nodes."""
+        await self.now._follower_node_monitor.nodes_eligible_for_actors()
+
+    def starts(self, replica: str) -> int:
+        return [one[:2] for one in self.cluster.done].count(("replica", replica))
+
+    async def create(self, name: str) -> list[str]:
+        """Makes a database, wakes it, and returns its followers."""
+        await self.now.create(name, "weur", "enam", "auto")
+        before = self.starts(f"replica:{name}:weur")
+        entry = await self.now.wake(name)
+
+        async def started() -> bool:
+            return self.starts(f"replica:{name}:weur") > before
+
+        await until(started)
+        await self.now._route_publisher.publish_pending_changes()
+        assert entry.members is not None
+        return sorted(one.follower for one in entry.members.current)
+
+
+def run(directory: Path, case: Callable[[World], Awaitable[None]]) -> None:
+    async def main() -> None:
+        world = World(directory)
+        await world.start()
+        try:
+            await case(world)
+        finally:
+            await world.system.stop()
+
+    uvloop.run(main())
+
+
+def test_a_database_is_made_with_five_followers_and_copies_in_every_region(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        assert len(await world.create("a")) == 5
+        started = {one[:2] for one in world.cluster.done if one[0] not in ("wait", "survey")}
+        replicas = {("replica", f"replica:a:{region}") for region in ("enam", "weur", "apac")}
+        assert replicas | {("primary", "a")} == started
+        assert world.cluster.table.routes["a"].primary.region == "weur"
+        with pytest.raises(DatabaseExists):
+            await world.create("a")
+
+    run(tmp_path, case)
+
+
+def test_followers_that_do_not_answer_or_whose_node_is_gone_are_passed_over(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.system.end("follower:2")
+        assert await world.create("a") == [f"follower:{number}" for number in (0, 1, 3, 4, 5)]
+        del world.cluster.alive[4]
+        await world.survey()
+        with pytest.raises(Unreachable, match=r"needs 5 followers that respond .* found only 4\."):
+            await world.create("b")
+        world.system.start_follower(2)
+        entry = await world.now.lookup("b")
+        assert entry.members is not None
+
+    run(tmp_path, case)
+
+
+def test_it_waits_for_followers_that_are_soon_back(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.create("a")
+        for number in range(3):
+            await world.system.end(f"follower:{number}")
+        await asyncio.sleep(limits.PEER_UNRESPONSIVE_SECONDS + 0.1)
+        asked = asyncio.create_task(world.now.lookup("a"))
+        await asyncio.sleep(0.5)
+        assert not asked.done()
+        for number in range(3):
+            world.system.start_follower(number)
+        assert (await asked).name == "a"
+
+    run(tmp_path, case)
+
+
+def test_without_a_quorum_it_still_says_who_should_be_there(tmp_path: Path) -> None:
+    """Who looks then wants to know who is away."""
+
+    async def case(world: World) -> None:
+        await world.create("a")
+        before = await world.now.overview()
+        for number in range(3):
+            await world.system.end(f"follower:{number}")
+        await asyncio.sleep(limits.PEER_UNRESPONSIVE_SECONDS + 0.1)
+        found = await world.now.overview()
+        assert found.actors == before.actors
+        assert "primary:a" in found.actors
+
+    run(tmp_path, case)
+
+
+def test_a_follower_is_told_to_let_go_only_of_databases_that_others_hold(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        entry = await world.now.create("a", "weur", "enam", "auto")
+        assert entry.members is not None
+        for member in entry.members.current:
+            assert await world.now.find_former_memberships(member.follower, [entry.database_id]) == ()
+        assert await world.now.find_former_memberships("follower:77", [entry.database_id]) == (
+            entry.database_id,
+        )
+
+    run(tmp_path, case)
+
+
+def test_what_may_still_be_lost_is_said_of_followers_that_hold_what_they_should(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FOLLOWER_REJOIN_DELAY_SECONDS", 600.0)
+
+    async def case(world: World) -> None:
+        await world.create("a")
+        losses: list[int] = []
+        for number in range(3):
+            losses.append((await world.now.overview()).tolerated_node_losses)
+            await world.system.end(f"follower:{number}")
+            (tmp_path / f"follower-{number}").rename(tmp_path / f"lost-{number}")
+            world.system.start_follower(number)  # with an empty disk
+        assert losses == [2, 1, 0]
+
+    run(tmp_path, case)
+
+
+def test_a_database_whose_creation_was_cut_off_is_none_that_may_be_lost(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        for number in range(2):
+            await world.system.end(f"follower:{number}")
+        with pytest.raises(Unreachable):
+            await world.create("a")
+        for number in range(2):
+            world.system.start_follower(number)
+        assert (await world.now.overview()).tolerated_node_losses == 2
+
+    run(tmp_path, case)
+
+
+def test_who_the_members_are_is_what_the_log_says_whatever_was_noted(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        database, members = world.system.database_id, world.system.members
+        first, *others = members.current
+        noted = Members((Member(first.follower, "another"), *others))
+        everybody = {one.follower for one in members.current}
+        assert await find_followers_holding_logs(world.now.catalogue_primary.dial, {database: noted}) == {
+            database: everybody
+        }
+
+    run(tmp_path, case)
+
+
+def test_a_database_whose_actors_do_not_start_holds_no_other_up_and_is_tried_again(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.create("a")
+        await world.create("b")
+        await world.system.end(REGISTRY_ACTOR_NAME)
+        world.cluster.done.clear()
+        world.cluster.failing.add("a")
+        world.registry()
+
+        async def only_b() -> bool:
+            problems = (await world.now.status()).problems
+            return ("primary", "b", "", False) in world.cluster.done and any(
+                "database 'a' could not start: " in one for one in problems
+            )
+
+        await until(only_b)
+        world.cluster.failing.clear()
+
+        async def both() -> bool:
+            return ("primary", "a", "", False) in world.cluster.done and not (
+                await world.now.status()
+            ).problems
+
+        await until(both)
+
+    run(tmp_path, case)
+
+
+def test_routers_are_told_of_a_database_whose_wake_failed_once_its_actors_are_there(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.now.create("a", "", "enam", "auto")
+        world.cluster.failing.add("a")
+        with pytest.raises(Unreachable):
+            await world.now.wake("a")
+        world.cluster.failing.clear()
+
+        async def told() -> bool:
+            return "a" in world.cluster.table.routes
+
+        await until(told)
+
+    run(tmp_path, case)
+
+
+def test_a_later_registrys_tables_are_newer_than_all_of_an_earlier_one(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        for number in range(3):
+            await world.create(f"a{number}")
+        first = world.cluster.table.version
+        await world.system.end(REGISTRY_ACTOR_NAME)
+        world.registry()
+        await world.now.publish_routing_table()
+        assert world.cluster.table.version >> 32 > first >> 32
+        assert sorted(world.cluster.table.routes) == ["a0", "a1", "a2"]
+
+    run(tmp_path, case)
+
+
+def test_a_routing_actor_with_another_table_gets_this_one(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.create("a")
+        table = world.cluster.table
+        world.cluster.table = type(table)(0, {})
+
+        async def has_it() -> bool:
+            return list(world.cluster.table.routes) == ["a"]
+
+        await until(has_it)
+
+    run(tmp_path, case)
+
+
+def test_followers_are_told_which_databases_there_are_not(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.create("a")
+        entry = await world.now.lookup("a")
+        own = world.system.database_id
+        assert await world.now.report_unresponsive_primaries([entry.database_id, own, "deleted"]) == (
+            "deleted",
+        )
+        assert ("kill", "primary:a") in world.cluster.done
+
+    run(tmp_path, case)
+
+
+def test_a_lost_replica_is_replaced_if_there_should_be_one(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.create("a")
+        assert await world.now.report_unresponsive_replica("replica:a:weur")
+        assert not await world.now.report_unresponsive_replica("replica:a:oc")
+        assert world.cluster.done[-1] == ("replica", "replica:a:weur", "1", False)
+
+    run(tmp_path, case)
+
+
+def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_there(tmp_path: Path) -> None:
+    """It had none of the databases that were there before."""
+
+    async def case(world: World) -> None:
+        await world.create("a")
+        for name, replication in (("asleep", "auto"), ("near", "weur"), ("both", "weur,oc")):
+            await world.now.create(name, "", "enam", replication)
+        assert (await world.now.lookup("a")).replica_regions == ("apac", "enam", "weur")
+        world.cluster.alive.append(Node("late", "oc"))
+        world.now._periodic_checks._node_check_wakeup.set()  # pyright: ignore[reportPrivateUsage]
+
+        async def routed() -> bool:
+            return "oc" in [one.region for one in world.cluster.table.routes["a"].replicas]
+
+        await until(routed)
+        assert world.starts("replica:a:oc") == 1
+        found = {one.name: one.replica_regions for one in await world.now.databases()}
+        everywhere = ("apac", "enam", "oc", "weur")
+        assert found == {"a": everywhere, "asleep": everywhere, "near": ("weur",), "both": ("oc", "weur")}
+
+    run(tmp_path, case)
+
+
+def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.system.end(REGISTRY_ACTOR_NAME)
+        world.sites = [msgspec.structs.replace(one, node="0") for one in world.sites[:5]]
+        del world.cluster.alive[1:]
+        await world.registry("another").ready()
+        await world.now.create("a", "", "enam", "auto")
+        assert (await world.now.overview()).tolerated_node_losses == 0
+        assert await world.now.find_followers_sharing_nodes() == {}
+        for number in (6, 7):
+            world.system.start_follower(number)
+        world.cluster.alive += [Node(str(number), "weur") for number in (5, 6, 7)]
+        world.now._periodic_checks._node_check_wakeup.set()  # pyright: ignore[reportPrivateUsage]
+
+        async def has_room() -> bool:
+            return (await world.now.overview()).followers_share_nodes
+
+        await until(has_room)
+        leave = ("follower:4", "follower:3", "follower:2")
+        assert await world.now.find_followers_sharing_nodes() == {"a": leave, "_registry": leave}
+        came = [await world.now.replace_follower(one) for one in leave]
+        assert sorted(came) == ["follower:5", "follower:6", "follower:7"]
+        assert await world.now.find_followers_sharing_nodes() == {"a": leave}
+
+    run(tmp_path, case)
+
+
+def test_where_replicas_are_can_be_changed_awake_and_asleep(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.create("a")
+        entry = await world.now.replicate("a", "weur,oc")
+        assert (entry.replication, entry.replica_regions) == ("weur,oc", ("weur",))
+        ended = {one[1] for one in world.cluster.done if one[0] == "kill"}
+        assert ended == {"replica:a:enam", "replica:a:apac"}
+        assert [one.region for one in world.cluster.table.routes["a"].replicas] == ["weur"]
+        before = len(world.cluster.done)
+        assert (await world.now.replicate("a", "auto")).replica_regions == ("apac", "enam", "weur")
+        assert ("replica", "replica:a:apac", "", False) in world.cluster.done[before:]
+        sleeping = await world.now.create("b", "", "enam", "auto")
+        assert (await world.now.replicate("b", "disabled")).replica_regions == ()
+        assert not [one for one in world.cluster.done if one[1:2] == ("replica:b:weur",) and one[0] != "kill"]
+        assert (await world.now.lookup(sleeping.database_id)).replication == "disabled"
+        with pytest.raises(InvalidName):
+            await world.now.replicate("a", "a region")
+        with pytest.raises(DatabaseNotFound):
+            await world.now.replicate("c", "auto")
+
+    run(tmp_path, case)
+
+
+@pytest.mark.parametrize("missed", ["primary:a", "replica:a:weur"])
+@pytest.mark.parametrize("again", [False, True])
+def test_a_name_that_is_given_away_meanwhile_is_not_touched(tmp_path: Path, missed: str, again: bool) -> None:
+    async def case(world: World) -> None:
+        async def delete(actor: str) -> None:
+            world.cluster.on_look = nothing
+            await world.now.delete("a")
+            if again:
+                await world.create("a")
+            world.cluster.done.clear()
+
+        await world.create("a")
+        world.cluster.on_look = delete
+        report = (
+            world.now.report_primary_missing("a")
+            if missed == "primary:a"
+            else world.now.report_unresponsive_replica(missed)
+        )
+        with pytest.raises(DatabaseNotFound):
+            await report
+        assert world.cluster.done == []
+
+    run(tmp_path, case)
+
+
+def test_a_deletion_of_an_id_leaves_another_database_of_that_name(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        await world.create("a")
+        first = await world.now.lookup("a")
+        await world.now.delete("a")
+        await world.create("a")
+        second = await world.now.lookup("a")
+        with pytest.raises(DatabaseNotFound):
+            await world.now.delete("a", first.database_id)
+        assert (await world.now.lookup("a")).database_id == second.database_id
+        await world.now.delete("a", second.database_id)
+        with pytest.raises(DatabaseNotFound):
+            await world.now.lookup("a")
+
+    run(tmp_path, case)
+
+
+def test_an_actor_that_could_not_be_ended_is_before_another_database_gets_it(tmp_path: Path) -> None:
+    """Ray gave the new database the old one's replica, which refused its queries for ever."""
+
+    async def case(world: World) -> None:
+        async def fail(actor: str) -> None:
+            if actor == "replica:a:weur":
+                raise Unreachable(actor, "Ray's head does not answer")
+
+        await world.create("a")
+        world.cluster.on_kill = fail
+        with pytest.raises(Unreachable):
+            await world.now.delete("a")
+        assert len(await world.create("b")) == 5, "another database does not wait for that"
+        world.cluster.done.clear()
+        world.cluster.on_kill = nothing
+        await world.create("a")
+        ended = world.cluster.done.index(("kill", "replica:a:weur"))
+        started = [one[:2] for one in world.cluster.done].index(("replica", "replica:a:weur"))
+        assert ended < started
+
+    run(tmp_path, case)
+
+
+def test_a_deletion_waits_for_a_replacement_and_ends_whom_that_started(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        deletions: list[asyncio.Task[None]] = []
+
+        async def delete(actor: str) -> None:
+            world.cluster.on_kill = nothing
+            deletions.append(asyncio.create_task(world.now.delete("a")))
+            done, _ = await asyncio.wait(deletions, timeout=0.5)
+            assert not done
+
+        await world.create("a")
+        world.cluster.on_kill = delete
+        assert await world.now.report_primary_missing("a")
+        await asyncio.gather(*deletions)
+        started = world.cluster.done.index(("primary", "a", "1", False))
+        assert ("kill", "primary:a") in world.cluster.done[started:]
+
+    run(tmp_path, case)
+
+
+def test_deletion_waits_for_the_completion_of_a_half_created_database(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def case(world: World) -> None:
+        del world.cluster.alive[4:]
+        await world.survey()
+        with pytest.raises(Unreachable):
+            await world.create("a")
+        world.cluster.alive = list(NODES)
+        (first,) = await world.now.databases()
+        join, deletions = LogBootstrapper.create_initial_membership, []
+
+        async def joined_late(bootstrapper: LogBootstrapper, entry: DatabaseEntry) -> Members:
+            monkeypatch.undo()
+            members = await join(bootstrapper, entry)
+            deletions.append(asyncio.create_task(world.now.delete("a")))
+            done, _ = await asyncio.wait(deletions, timeout=0.1)
+            assert not done
+            return members
+
+        monkeypatch.setattr(LogBootstrapper, "create_initial_membership", joined_late)
+        assert (await world.now.lookup("a")).database_id == first.database_id
+        await asyncio.gather(*deletions)
+        await world.create("a")
+        second = await world.now.lookup("a")
+        assert second.members is not None
+        assert second.database_id != first.database_id
+
+    run(tmp_path, case)
+
+
+def test_a_registry_can_be_ended_the_moment_that_it_is_open(tmp_path: Path) -> None:
+    async def case(world: World) -> None:
+        async with asyncio.timeout(20):
+            await world.system.end(REGISTRY_ACTOR_NAME)
+
+    run(tmp_path, case)

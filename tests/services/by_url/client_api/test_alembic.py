@@ -1,1 +1,0 @@
-from tests.services.dbapi.test_alembic import *  # noqa: F403

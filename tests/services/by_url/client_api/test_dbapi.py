@@ -1,1 +1,0 @@
-from tests.services.dbapi.test_dbapi import *  # noqa: F403

@@ -1,1 +1,0 @@
-from tests.services.dbapi.test_dbapi_data import *  # noqa: F403

@@ -1,1 +1,0 @@
-from tests.services.dbapi.test_sqlalchemy import *  # noqa: F403

@@ -1,0 +1,71 @@
+"""The modules of this folder repeat the tests of the client API with handles that have a URL."""
+
+from contextlib import ExitStack
+from unittest.mock import patch
+
+import pytest
+from starlette.routing import Router as Application
+from tests.services.http_server import serving
+from tests.services.python_system import python_system
+
+import raylite
+from raylite import http
+from raylite.client import api
+from raylite.client.process import process
+from raylite.gateway.hrana.routes import HranaRoutes
+from raylite.gateway.http.gate import AdmissionMiddleware
+from raylite.gateway.http.ports import AllowAllAuthorizer, TargetDatabase
+
+
+@pytest.fixture(scope="module")
+def served():
+    """The usual system, with a gateway in each region that a test uses."""
+    with python_system() as system, ExitStack() as gateways:
+        open_directly, urls = system.database, {}
+
+        class Finder:
+            def __init__(self, region):
+                self.asker = open_directly(region).inner.asker
+
+            async def find_query_target(self, name):
+                return TargetDatabase(self.asker.router, self.asker.database_id)
+
+        def database(region="weur"):
+            if region not in urls:
+                routes = HranaRoutes(Finder(region), AllowAllAuthorizer()).routes()
+                application = AdmissionMiddleware(Application(routes), AllowAllAuthorizer())
+                urls[region] = gateways.enter_context(serving(application, on_background_loop=True))
+            return raylite.connect(f"{urls[region]}/db/shop")
+
+        system.database = database
+        yield system
+
+
+@pytest.fixture(scope="module", autouse=True)
+def names_become_urls():
+    """Give each `raylite.local()` a gateway, through which `connect` opens every name."""
+
+    urls = {}
+
+    def through_gateway(connect):
+        def connect_by_url(name, **options):
+            system = process.in_process_backend
+            if not isinstance(name, str) or "/" in name:
+                return connect(name, **options)
+            if system not in urls:
+                assert system is not None, "the gateway would start Ray"
+                gateway.close()
+                urls[system] = gateway.enter_context(
+                    serving(http.application(authorizer=AllowAllAuthorizer()))
+                )
+            return connect(f"{urls[system]}/db/{name}", **options)
+
+        return connect_by_url
+
+    with (
+        ExitStack() as gateway,
+        patch.object(raylite, "connect", through_gateway(api.connect)),
+        patch.object(raylite, "connect_async", through_gateway(api.connect_async)),
+        patch.object(api, "connect", raylite.connect),
+    ):
+        yield

@@ -1,0 +1,1 @@
+from tests.services.integrations.dbapi.test_dbapi import *  # noqa: F403

@@ -1,0 +1,32 @@
+from itertools import count
+
+import pytest
+from tests.services.http_server import local_gateway
+
+import raylite
+
+_numbers = count()
+
+
+@pytest.fixture(scope="module")
+def gateway():
+    with local_gateway() as made:
+        yield made
+
+
+@pytest.fixture
+def tokens(gateway):
+    return gateway[1]
+
+
+@pytest.fixture
+def direct(gateway):
+    """A new database with one table, opened by name."""
+    made = raylite.connect(f"db-{next(_numbers)}", create=True)
+    made.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, v)")
+    return made
+
+
+@pytest.fixture
+def url(gateway, direct):
+    return f"{gateway[0]}/db/{direct.name}"

@@ -1,0 +1,336 @@
+"""What is particular to handles that have a URL. `client_api` repeats the general tests with them."""
+
+import asyncio
+import logging
+import math
+import os
+import pickle
+import subprocess
+import sys
+import textwrap
+import time
+import traceback
+
+import pytest
+from starlette.responses import Response
+from tests.doc_examples import examples
+from tests.services.http_server import new_token, serving
+
+import raylite
+from raylite import http
+from raylite.actors.core.idempotency import IdempotencyKeys
+from raylite.client import api
+from raylite.protocol import limits
+from raylite.router.remote.gateway import GatewayClient
+
+pytestmark = pytest.mark.xdist_group("connecting by url")
+INSERT = "INSERT INTO t (v) VALUES (1)"
+
+
+@pytest.fixture
+def db(url, tokens):
+    with raylite.connect(url, token=tokens["admin"]) as made:
+        yield made
+
+
+def count(database):
+    return database.execute("SELECT count(*) FROM t").fetchone()[0]
+
+
+def run_program(source, url, token):
+    done = subprocess.run(
+        [sys.executable, "-W", "error::ResourceWarning", "-c", textwrap.dedent(source)],
+        env={**os.environ, "RAYLITE_URL": url, "RAYLITE_TOKEN": token},
+        capture_output=True, text=True, timeout=100, check=False,
+    )  # fmt: skip
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+def test_guide_example(url, tokens):
+    (example,) = [one for one in examples("docs/guides/connecting.md") if "raylite.connect()" in one.code]
+    assert run_program(example.code, url, tokens["write"]) == example.output
+
+
+def test_clients_leave_ray_unimported(url, tokens, direct):
+    source = f"""
+        import sys, raylite, sqlalchemy
+        from raylite import dbapi, migrations
+        from raylite.cli.main import main
+
+        raylite.connect().execute({INSERT!r})
+        dbapi.connect(autocommit=True).execute({INSERT!r})
+        with sqlalchemy.create_engine("raylite://").begin() as connection:
+            connection.exec_driver_sql({INSERT!r})
+        main(["execute", {INSERT!r}], standalone_mode=False)
+        assert "ray" not in sys.modules
+    """
+    run_program(source, url, tokens["write"])
+    assert count(direct) == 4
+
+
+def test_handle_works_after_a_fork_and_rolls_back_at_exit(url, tokens, direct):
+    source = f"""
+        import os, warnings, raylite
+
+        warnings.simplefilter("ignore", DeprecationWarning)
+        db = raylite.connect()
+        if not os.fork():
+            db.execute({INSERT!r})
+            raise SystemExit
+        os.wait()
+        transaction = db.transaction()
+        transaction.execute({INSERT!r})
+    """
+    run_program(source, url, tokens["write"])
+    direct.execute(INSERT, timeout=5)  # less than the primary's idle timeout
+    assert count(direct) == 2
+
+
+def test_django_runs_on_a_test_database_behind_the_same_gateway(url, tokens, direct):
+    source = """
+        import os, sys, django
+        from django.conf import settings
+
+        url, token = os.environ.pop("RAYLITE_URL"), os.environ.pop("RAYLITE_TOKEN")
+        settings.configure(
+            DATABASES={"default": {"ENGINE": "raylite.django", "NAME": url, "PASSWORD": token}},
+            INSTALLED_APPS=["django.contrib.contenttypes"],
+        )
+        django.setup()
+        from django.contrib.contenttypes.models import ContentType
+        from django.db import connection
+
+        print(connection.creation.create_test_db(verbosity=0), ContentType.objects.count(), "ray" in sys.modules)
+        connection.creation.destroy_test_db(url, verbosity=0)
+    """
+    assert run_program(source, url, tokens["admin"]).split() == [
+        url.replace("/db/", "/db/test_"),
+        "1",
+        "False",
+    ]
+    assert raylite.list_databases(f"*{direct.name}") == [direct.name]
+
+
+def test_extreme_values_round_trip(db):
+    row = (
+        -(2**63),
+        2**63 - 1,
+        1.0,
+        math.inf,
+        -math.inf,
+        5e-324,
+        "",
+        "\u2028😀",
+        b"",
+        os.urandom(3 << 20),
+        None,
+    )
+    found = db.execute(f"SELECT {'?, ' * len(row)}?", (*row, math.nan)).rows
+    assert repr(found) == repr([(*row, None)])
+
+
+def test_time_travel_fork_export_import_and_deletion(db, gateway, tokens, tmp_path):
+    db.execute(INSERT)
+    moment, admin = time.time(), tokens["admin"]
+    db.execute(INSERT)
+    assert (count(db.at(moment)), count(db.fork("branch", moment))) == (1, 1)
+    restored = db.restore(moment)
+    assert (count(db), count(db.at(restored.undo))) == (1, 2)
+    assert (db.span().newest >= restored.bookmark, db.verify().problems) == (True, ())
+    db.export(tmp_path / "all.db")
+    copy = raylite.connect(f"{gateway[0]}/db/branch-2", token=admin, create=True, placement="dedicated")
+    copy.import_file(tmp_path / "all.db")
+    assert (count(copy), copy.info().placement) == (1, "dedicated")
+    assert raylite.list_databases(f"{gateway[0]}/db/br?nch*", token=admin) == ["branch", "branch-2"]
+    raylite.delete_database(copy.url, token=admin)
+    with pytest.raises(raylite.DatabaseNotFound):
+        copy.execute(INSERT)
+    api.undelete_database("branch-2")
+    assert count(raylite.connect(copy.url, token=admin)) == 1
+    with pytest.raises(raylite.DatabaseNotFound, match="a new database"):
+        copy.set_placement("shared")
+
+
+def test_session_continues_while_its_database_moves(db):
+    session, written = db.with_session(), 0
+    db.set_placement("dedicated")
+    while not written or db.info().host:
+        written += session.execute(INSERT).meta.changes
+        assert count(session) == written
+
+
+def test_scopes_apply(url, tokens, direct, tmp_path):
+    reader, writer = (raylite.connect(url, token=tokens[one], create=True) for one in ("read", "write"))
+    owner = raylite.connect(url, token=new_token("owner", "admin", direct.name))
+    (tmp_path / "rows.csv").write_text("v\n1\n")
+    (tmp_path / "rows.sql").write_text(INSERT)
+    bookmark = writer.load("t", tmp_path / "rows.csv").bookmark
+    for denied in (
+        lambda: raylite.connect(url, token="wrong"),
+        lambda: raylite.connect(url + "x", token=tokens["write"], create=True),
+        lambda: reader.load("t", tmp_path / "rows.csv"),
+        lambda: reader.transaction(speculative=True).execute(INSERT),
+        lambda: writer.import_file(tmp_path / "rows.sql"),
+        lambda: writer.export(tmp_path / "all.db"),
+        lambda: count(writer.at(bookmark)),
+        lambda: writer.restore(bookmark),
+        lambda: owner.fork("denied"),
+        lambda: owner.set_placement("dedicated"),
+    ):
+        with pytest.raises(raylite.Unauthorized):
+            denied()
+    for write in (
+        reader.execute,
+        reader.exec,
+        reader.with_session().execute,
+        lambda sql: reader.executemany(sql, [()]),
+    ):
+        with pytest.raises(raylite.StatementError, match="read-only"):
+            write(INSERT)
+    with pytest.raises(raylite.Invalid):
+        reader.enable_changes("t")
+    with pytest.raises(raylite.StatementError):  # free pages have deleted rows
+        reader.execute("SELECT * FROM sqlite_dbpage")
+    reader.export(tmp_path / "t.csv", table="t")
+    assert (tmp_path / "t.csv").read_text().split() == ["id,v", "1,1"]
+
+
+def test_read_token_follows_live_queries_and_the_feed(url, tokens, direct):
+    reader = raylite.connect(url, token=tokens["read"])
+    direct.enable_changes("t")
+    with reader.prepare("SELECT count(*) FROM t").watch() as live, reader.changes() as feed:
+        assert next(live).rows == [(0,)]
+        direct.execute(INSERT)
+        assert (next(live).rows, next(feed).new) == ([(1,)], {"id": 1, "v": 1})
+
+
+def test_operations_that_need_the_cluster_refuse(db):
+    for operation in (lambda: db.call(count), lambda: raylite.read_sql("SELECT 1", db)):
+        with pytest.raises(raylite.NotAllowed, match="URL"):
+            operation()
+
+
+def test_token_is_in_no_repr_log_pickle_or_error(db, url, tokens, caplog, monkeypatch):
+    token, texts = tokens["admin"], []
+    caplog.set_level(logging.DEBUG)
+    for handle in (db, db.with_session(), db.prepare("SELECT 1")):
+        texts += [repr(handle), repr(pickle.dumps(handle))]
+    for target, secret in (
+        (f"{url}?authToken={token}", None),
+        (url.replace("//", f"//user:{token}@"), None),
+        (url, f"{token}\nx"),
+        (url, f"{token}x"),
+    ):
+        with pytest.raises(raylite.Error) as raised:
+            raylite.connect(target, token=secret)
+        texts += traceback.format_exception(raised.value)
+    assert token not in " ".join([*texts, caplog.text])
+    with pytest.raises(raylite.Unauthorized, match="RAYLITE_TOKEN"):
+        count(pickle.loads(pickle.dumps(db)))
+    monkeypatch.setenv("RAYLITE_TOKEN", token)
+    assert count(pickle.loads(pickle.dumps(db))) == 0
+
+
+def test_queued_writes_do_not_starve_an_open_transaction(url, tokens, direct):
+    async def main():
+        async with await raylite.connect_async(url, token=tokens["write"]) as db:
+            async with db.transaction() as transaction:
+                await transaction.execute(INSERT)
+                queued = asyncio.gather(*(db.execute(INSERT) for _ in range(limits.HTTP_REQUESTS)))
+                await asyncio.sleep(1)
+                await transaction.execute(INSERT)
+            await queued
+
+    asyncio.run(main())
+    assert count(direct) == limits.HTTP_REQUESTS + 2
+
+
+def test_cancellation_frees_the_writer(url, tokens, direct):
+    async def main():
+        db = await raylite.connect_async(url, token=tokens["write"])
+        endless = "INSERT INTO t (v) WITH n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT max(i) FROM n"
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(db.execute(endless, timeout=60), 0.3)
+        await db.execute(INSERT, timeout=10)
+
+    asyncio.run(main())
+    assert count(direct) == 1
+
+
+class Balancer:
+    """Alternates between two gateways. Each status in `faults` replaces the response to one request, which has run."""
+
+    def __init__(self):
+        self.gateways, self.faults, self.on_fault = [http.application(), http.application()], [], lambda: None
+
+    async def __call__(self, scope, receive, send):
+        self.gateways.reverse()
+        if not self.faults:
+            return await self.gateways[0](scope, receive, send)
+        await self.gateways[0](scope, receive, asyncio.Queue().put)
+        self.on_fault()
+        return await Response("from the proxy", self.faults.pop(0))(scope, receive, send)
+
+
+@pytest.fixture
+def balanced(direct, tokens):
+    with serving(balancer := Balancer()) as url:
+        yield balancer, raylite.connect(f"{url}/db/{direct.name}", token=tokens["write"])
+
+
+@pytest.mark.parametrize("faults", [[502], [503, 504], [502, 404], [200]])
+def test_write_applies_once_through_another_gateway(balanced, faults):
+    balancer, db = balanced
+    balancer.faults += faults
+    assert db.execute(f"{INSERT} RETURNING id").rows == [(1,)]
+    with db.transaction() as transaction:
+        transaction.execute(INSERT)
+        balancer.faults += faults
+    balancer.faults += faults[:1]
+    with pytest.raises(raylite.OutcomeUnknown):
+        db.exec(INSERT)  # a script has no key
+    assert count(db) == 3
+
+
+def test_gateway_leaves_the_key_of_an_unexpected_write_to_the_client(balanced, direct):
+    balancer, db = balanced
+    versions = []
+    balancer.faults, balancer.on_fault = (
+        [502],
+        lambda: versions.extend(direct.execute("PRAGMA user_version").rows),
+    )
+    db.execute("PRAGMA user_version = 1")  # it is first sent as a read
+    assert (versions, direct.execute("PRAGMA user_version").rows) == ([(0,)], [(1,)])
+
+
+def test_gateway_does_not_repeat_a_write_whose_key_was_evicted(balanced, monkeypatch):
+    balancer, db = balanced
+    session, evicted = db.with_session(), [True]
+
+    def evict():
+        monkeypatch.setattr(IdempotencyKeys, "find_write_result", lambda *_: None)
+        monkeypatch.setattr(
+            IdempotencyKeys, "may_have_evicted_keys_since", lambda *_: evicted and evicted.pop()
+        )
+
+    balancer.faults, balancer.on_fault = [502], evict
+    with pytest.raises(raylite.OutcomeUnknown):
+        session.execute(INSERT)
+    evicted.append(True)
+    assert count(session) == 1
+
+
+def test_wrong_server_is_a_clear_error(monkeypatch):
+    monkeypatch.setattr(limits, "CONNECT_TIMEOUT_SECONDS", 0.1)
+    with (
+        serving(Response("", 404)) as url,
+        pytest.raises(raylite.ParameterError, match=r"raylite 0\.3 or later"),
+    ):
+        raylite.connect(f"{url}/db/shop")
+    with pytest.raises(raylite.Unreachable, match="raylite serve"):
+        raylite.connect(f"{url}/db/shop")
+
+
+def test_gateway_names_its_system_without_a_token(gateway):
+    assert asyncio.run(GatewayClient(gateway[0], "").system_id(30)) == api.settings().system_id

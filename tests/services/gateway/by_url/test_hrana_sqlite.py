@@ -1,0 +1,198 @@
+"""Table rebuilds and failed transactions over Hrana and D1's routes, which must end as they do on a file."""
+
+import json
+import urllib.request
+
+import pytest
+from tests.services.gateway.by_url.test_hrana import Connection, execute, ids, transaction
+from tests.services.http_server import new_token
+
+import raylite
+from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner
+from raylite.protocol import limits
+
+pytestmark = pytest.mark.xdist_group("hrana")
+
+FAMILY = """
+CREATE TABLE child (
+    cascades REFERENCES t ON DELETE CASCADE, nulls REFERENCES t ON DELETE SET NULL,
+    defaults DEFAULT NULL REFERENCES t ON DELETE SET DEFAULT
+);
+CREATE TABLE late (id REFERENCES t DEFERRABLE INITIALLY DEFERRED);
+INSERT INTO t (id) VALUES (1), (2); INSERT INTO child VALUES (1, NULL, NULL), (NULL, 2, 2);
+"""
+CHILDREN, ORPHANED = [(1, None, None), (None, 2, 2)], [(None, None, None)]
+OFF, ON, DROP = "PRAGMA foreign_keys=OFF;", "PRAGMA foreign_keys=ON;", "DROP TABLE t"
+CREATE = "CREATE TABLE next (id INTEGER PRIMARY KEY, v DEFAULT 1)"
+REBUILD = [CREATE, "INSERT INTO next SELECT * FROM t", DROP, "ALTER TABLE next RENAME TO t"]
+ORPHAN, PARENT = "INSERT INTO late VALUES (7)", "INSERT INTO t (id) VALUES (7)"
+CONFLICT = "INSERT OR ROLLBACK INTO t (id) VALUES (1)"
+ASK, CLOSE = {"type": "get_autocommit"}, {"type": "close"}
+
+
+@pytest.fixture
+def client(url, tokens, direct):
+    direct.exec(FAMILY)
+    return Connection(url, tokens["write"])
+
+
+def children(database):
+    return database.execute("SELECT * FROM child").rows
+
+
+def batch(*statements):
+    return {"type": "batch", "batch": {"steps": [{"stmt": {"sql": sql}} for sql in statements]}}
+
+
+def separately(client, *statements):
+    """Run each statement on a new stream, as `client.execute` of @libsql/client does."""
+    for sql in statements:
+        assert "result" in client.send(execute(sql), CLOSE)[0], sql
+
+
+def rest(client, *statements):
+    """Run each text in a request to D1's route."""
+    base, name = client.url.split("/db/")
+    for sql in statements:
+        request = urllib.request.Request(
+            f"{base}/client/v4/accounts/a/d1/database/{name}/query",
+            json.dumps({"sql": sql}).encode(),
+            {"authorization": f"Bearer {client.token}", "content-type": "application/json"},
+        )
+        urllib.request.urlopen(request, timeout=60).close()
+
+
+REBUILDS = {
+    "statements": lambda client: separately(client, OFF, *REBUILD, ON),
+    "batch": lambda client: (separately(client, OFF), client.batch(transaction(*REBUILD))),
+    "transaction": lambda client: (
+        separately(client, OFF),
+        [client.run(sql) for sql in ("BEGIN", *REBUILD, "COMMIT")],
+    ),
+    "sequences": lambda client: [
+        client.send({"type": "sequence", "sql": sql}, CLOSE) for sql in (OFF + CREATE, ";".join(REBUILD[1:]))
+    ],
+    "inside a batch": lambda client: client.batch(transaction(CREATE, OFF, *REBUILD[1:], ON)),
+    "migrate": lambda client: (client.run(OFF), client.batch(transaction(ON, *REBUILD)), client.run(ON)),
+    "rest statements": lambda client: rest(client, OFF, *REBUILD, ON),
+    "rest batch": lambda client: rest(client, OFF + ";".join(REBUILD)),
+}
+
+
+@pytest.mark.parametrize("path", REBUILDS)
+def test_rebuild_keeps_child_rows(client, direct, path):
+    REBUILDS[path](client)
+    assert (children(direct), ids(direct)) == (CHILDREN, [1, 2])
+    assert "DEFAULT 1" in direct.execute("SELECT sql FROM sqlite_schema WHERE name = 't'").rows[0][0]
+
+
+@pytest.mark.parametrize("run", [separately, rest])
+def test_rebuild_that_renames_first_keeps_references(client, direct, run):
+    run(client, OFF, "PRAGMA legacy_alter_table=ON", "ALTER TABLE t RENAME TO old")
+    run(client, CREATE.replace("next", "t"), "INSERT INTO t SELECT * FROM old", "DROP TABLE old")
+    assert (children(direct), direct.execute("PRAGMA foreign_key_check").rows) == (CHILDREN, [])
+    direct.execute("ALTER TABLE t RENAME TO renamed")
+    assert {row[2] for row in direct.execute("PRAGMA foreign_key_list(child)")} == {"renamed"}
+
+
+def test_leftover_setting_weakens_no_row_change(client, direct):
+    separately(client, OFF, "DELETE FROM t WHERE id = 1")
+    assert (client.run(ORPHAN), children(direct)) == ("SQLITE_CONSTRAINT", CHILDREN[1:])
+    assert client.run("PRAGMA foreign_keys") == [["1"]]  # drizzle-kit sends OFF only after this answer
+
+
+@pytest.mark.parametrize(
+    "case", ["other token", "other database", "still open", "opened earlier", "on", "own on", "expired"]
+)
+def test_drop_runs_actions_unless_the_setting_is_left_over(client, direct, monkeypatch, case):
+    other = Connection(client.url, client.token)
+    if case == "other token":
+        other.token = new_token("migrations", "write")
+    elif case == "other database":
+        other.url += "-other"
+        raylite.connect(f"{direct.name}-other", create=True)
+    elif case == "opened earlier":
+        client.run("SELECT 1")
+    elif case == "expired":
+        monkeypatch.setattr(limits, "HRANA_IDLE_SECONDS", 0)
+    other.send(execute(OFF), *[CLOSE] * (case != "still open"))
+    monkeypatch.undo()
+    if case == "on":
+        separately(other, ON)
+    elif case == "own on":
+        client.run(ON)
+    assert (client.run(DROP), children(direct)) == ([], ORPHANED)
+
+
+def test_only_a_writer_of_the_same_database_can_displace_a_setting():
+    leftovers, mine = LeftoverPragmas(), Owner("shop", "token", may_write=True)
+    leftovers.leave(mine, "foreign_keys", is_switched=True)
+    for number in range(5000):
+        for other in (Owner("shop", number, False), Owner("blog", number, True), Owner(str(number), 0, True)):
+            leftovers.leave(other, "foreign_keys", is_switched=True)
+    assert leftovers.switched_by(mine) == {"foreign_keys"}
+    assert leftovers.switched_by(Owner("blog", 0, may_write=True)) == set()
+
+
+@pytest.mark.parametrize(("end", "kept"), [("COMMIT", [1, 2, 7]), ("ROLLBACK", [1, 2])])
+def test_failed_commit_keeps_the_transaction(client, direct, end, kept):
+    client.send(execute("BEGIN"), execute("PRAGMA defer_foreign_keys=ON"), execute(ORPHAN))
+    for _ in range(2):
+        error, state = client.send(execute("COMMIT"), ASK)
+        assert (error["extended_code"], state["is_autocommit"]) == ("SQLITE_CONSTRAINT_FOREIGNKEY", False)
+    assert client.run("PRAGMA defer_foreign_keys") == [["1"]]
+    assert (client.run(PARENT), ids(direct)) == ([], [1, 2])
+    assert (client.run(end), ids(direct)) == ([], kept)
+    assert direct.execute("SELECT id FROM late").rows == [(one,) for one in kept[2:]]
+
+
+def test_batch_rolls_back_after_its_commit_fails(client):
+    assert client.batch(transaction(ORPHAN)) == [[], [], "SQLITE_CONSTRAINT", []]
+    assert client.send(ASK)[0]["is_autocommit"]
+
+
+def test_stream_that_is_closed_after_a_failed_commit_frees_the_writer(client, direct):
+    client.send(execute("BEGIN"), execute(ORPHAN), execute("COMMIT"), CLOSE)
+    direct.execute(PARENT, timeout=5)  # less than the primary's idle timeout
+    assert (client.baton, direct.execute("SELECT * FROM late").rows) == (None, [])
+
+
+def test_rust_driver_keeps_its_stream_after_a_failed_commit(client, direct):
+    client.send(batch("BEGIN", ORPHAN), ASK)
+    assert client.send(batch("COMMIT"), ASK, CLOSE)[2]["code"] == "SQLITE_CONSTRAINT"
+    client.run(PARENT)
+    assert client.send(batch("COMMIT"), ASK, CLOSE)[2] == CLOSE
+    assert direct.execute("SELECT * FROM late").rows == [(7,)]
+
+
+def test_rust_driver_learns_that_the_transaction_of_its_script_is_over(client):
+    _, state, closed = client.send(batch("BEGIN", ORPHAN, "COMMIT"), ASK, CLOSE)
+    assert (state["is_autocommit"], closed) == (True, CLOSE)
+
+
+@pytest.mark.parametrize("conflict", [CONFLICT, "DELETE FROM t"])
+@pytest.mark.parametrize("learns_by", ["request", "condition", "begin"])
+def test_rollback_by_sqlite_ends_the_transaction_once_the_client_knows(client, direct, conflict, learns_by):
+    direct.execute("CREATE TRIGGER no BEFORE DELETE ON t BEGIN SELECT RAISE(ROLLBACK, 'no'); END")
+    client.send(execute("BEGIN"), execute(ORPHAN))
+    assert (client.run(conflict), client.run(PARENT)) == ("SQLITE_CONSTRAINT", "TRANSACTION_LOST")
+    if learns_by == "request":
+        assert client.send(ASK, execute(PARENT))[0]["is_autocommit"]
+    elif learns_by == "condition":
+        assert client.batch([{"stmt": {"sql": PARENT}, "condition": {"type": "is_autocommit"}}]) == [[]]
+    else:
+        assert client.batch(transaction(PARENT)) == [[], [], [], None]
+    assert (ids(direct), direct.execute("SELECT * FROM late").rows) == ([1, 2, 7], [])
+
+
+def test_plain_conflict_keeps_the_transaction(client, direct):
+    client.send(execute("BEGIN"), execute(PARENT))
+    assert client.run(PARENT) == "SQLITE_CONSTRAINT"
+    assert not client.send(ASK)[0]["is_autocommit"]
+    assert (client.run("COMMIT"), ids(direct)) == ([], [1, 2, 7])
+
+
+def test_transaction_that_raylite_ends_does_not_return_to_autocommit(client, direct):
+    client.run("BEGIN READONLY")
+    assert client.run("PRAGMA user_version=1") == "SQLITE_READONLY"
+    assert (client.send(ASK)[0]["is_autocommit"], client.run("SELECT 1")) == (False, "TRANSACTION_LOST")

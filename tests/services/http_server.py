@@ -1,0 +1,70 @@
+"""Gateways on loopback ports, in the test's own process."""
+
+import asyncio
+import json
+import socket
+import threading
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
+
+import uvicorn
+import uvloop
+
+import raylite
+from raylite import http
+from raylite.gateway import tokens
+from raylite.protocol.tokens import Scope
+from raylite.router.background import background
+
+
+@contextmanager
+def serving(application, *, on_background_loop=False):
+    """Serve an ASGI application without a lifespan, as if it were mounted, and yield its URL."""
+    server = uvicorn.Server(
+        uvicorn.Config(application, lifespan="off", ws="none", log_config=None, timeout_graceful_shutdown=1)
+    )
+    with socket.create_server(("127.0.0.1", 0), backlog=1024) as bound:
+        url = f"http://127.0.0.1:{bound.getsockname()[1]}"
+        if on_background_loop:
+            wait = asyncio.run_coroutine_threadsafe(server.serve([bound]), background.loop).result
+        else:
+            thread = threading.Thread(target=uvloop.run, args=(server.serve([bound]),), daemon=True)
+            thread.start()
+            wait = thread.join
+        try:
+            yield url
+        finally:
+            server.should_exit = True
+            wait(20)
+
+
+def new_token(name, scope, database=""):
+    return background.run(tokens.create(name, Scope(scope), database))[1]
+
+
+@contextmanager
+def local_gateway(**options):
+    """Yield the URL of a gateway to a new local system, and a token for each scope."""
+    with raylite.local(placement="shared"), serving(http.application(**options)) as url:
+        yield url, {scope.value: new_token(scope.value, scope) for scope in Scope}
+
+
+def send(url, token="", body=None, *, method="POST", headers=()):
+    """Send a request, and return its connection. The caller reads the response, or not, and closes the connection."""
+    parts = urlsplit(url)
+    connection = HTTPConnection(parts.hostname, parts.port, timeout=60)
+    headers = {"content-type": "application/json", **dict(headers)}
+    if token:
+        headers["authorization"] = f"Bearer {token}"
+    data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+    connection.request(method, f"{parts.path}?{parts.query}", data, headers)
+    return connection
+
+
+def call(url, token="", body=None, **options):
+    """Return the status of a response, and its body, which is decoded if it is JSON."""
+    with closing(send(url, token, body, **options)) as connection, connection.getresponse() as response:
+        data = response.read()
+    is_json = data and response.getheader("content-type") == "application/json"
+    return response.status, json.loads(data) if is_json else data

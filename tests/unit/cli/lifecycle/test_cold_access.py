@@ -1,0 +1,86 @@
+"""`raylite up` checks cold storage from every storage node."""
+
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from raylite.actors.cluster import nodes, system
+from raylite.actors.cold import marker
+from raylite.actors.cold.folder_store import FolderStore, open_store
+from raylite.cli.lifecycle import cluster
+from raylite.cli.main import main
+from raylite.protocol.errors import Error, NotAllowed
+from raylite.protocol.regions import Regions
+from raylite.protocol.system import FollowerLocation, Node, Settings
+
+
+@pytest.fixture
+def up(tmp_path, monkeypatch):
+    """Run the command on a cluster whose node `b` has the given fault. Node `c` has no follower."""
+    cold = tmp_path / "cold"
+    marker.claim_store(open_store(str(cold)), marker.OwnerMarker("id"))
+    settings = Settings("id", str(tmp_path), b"", Regions(), cold=str(cold))
+    sites = [FollowerLocation("follower:0", "a", "local"), FollowerLocation("follower:1", "b", "local")]
+    monkeypatch.setenv("RAY_ADDRESS", "nowhere")
+    monkeypatch.setattr(
+        nodes, "load_registry_start_args", lambda: SimpleNamespace(settings=settings, sites=sites)
+    )
+    monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
+    monkeypatch.setattr(
+        cluster, "_start_cluster", lambda path, _, __, start, dashboard: ("", start(path, (), None))
+    )
+    system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
+
+    def run(fault, *options):
+        def on_nodes(asked, work, failed):
+            assert [node.id for node in asked] == ["a", "b"]
+            passed = {"a": work()}
+            try:
+                if fault(cold) != "silent":
+                    passed["b"] = work()
+            except Error as error:
+                failed["b"] = error.summary
+            return passed
+
+        monkeypatch.setattr(nodes, "run_on_nodes", on_nodes)
+        options = [option.format(cold=cold) for option in options]
+        return CliRunner().invoke(main, ["up", "--data", str(tmp_path), *options])
+
+    return run
+
+
+def unshared(cold):
+    (cold / marker.FIRST_OWNER_MARKER_NAME).unlink()
+
+
+def test_access_from_every_node_passes(up):
+    result = up(lambda _: None, "--cold", "{cold}")
+    assert result.exit_code == 0
+    assert "cold storage" not in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"), [(unshared, "is not shared with this node"), (lambda _: "silent", "did not finish")]
+)
+def test_node_without_access_fails_the_command(up, fault, reason):
+    result = up(fault, "--cold", "{cold}")
+    assert result.exit_code == 1
+    assert "raylite is running" in result.stderr
+    assert "(node b: " in result.stderr
+    assert reason in result.stderr
+
+
+def test_read_only_access_fails_the_command(up, monkeypatch):
+    def refuse(*_):
+        raise NotAllowed("writing", "Check the credentials.")
+
+    result = up(lambda _: monkeypatch.setattr(FolderStore, "put", refuse), "--cold", "{cold}")
+    assert result.exit_code == 1
+    assert "(node b: " in result.stderr
+
+
+def test_remembered_location_only_warns(up):
+    result = up(unshared)
+    assert result.exit_code == 0
+    assert "Warning: raylite is running, but some nodes cannot use cold storage" in result.stderr

@@ -1,0 +1,47 @@
+import asyncio
+import gc
+import socket
+import sys
+from contextlib import ExitStack, asynccontextmanager
+from types import SimpleNamespace
+
+import uvloop
+from starlette.responses import Response
+
+from raylite.actors.cluster.gateways import GatewayOptions
+from raylite.gateway import server
+
+
+def test_a_queue_of_connections_is_accepted_in_few_iterations(tmp_path, monkeypatch):
+    iterations, served_in = 0, []
+
+    async def application(scope, receive, send):
+        served_in.append(iterations)
+        await Response()(scope, receive, send)
+
+    @asynccontextmanager
+    async def hosted(*_, **__):
+        yield application
+
+    monkeypatch.setattr(server, "hosted", hosted)
+    monkeypatch.setattr(gc, "freeze", lambda: None)
+    monkeypatch.setattr(sys, "setswitchinterval", lambda _: None)
+    options = GatewayOptions("127.0.0.1", 0, "")
+    gateway = server.HttpServer(options, SimpleNamespace(data_dir=str(tmp_path), simulated_region_names=()))
+
+    async def case(bound):
+        nonlocal iterations
+        serving = asyncio.create_task(gateway.serve(bound, lambda: None))
+        while len(served_in) < 100 and not serving.done():
+            iterations += 1
+            await asyncio.sleep(0)
+        gateway.drain()
+        await serving
+
+    with server.open_listening_socket(options) as bound, ExitStack() as stack:
+        address = bound.getsockname()
+        for _ in range(100):
+            stack.enter_context(socket.create_connection(address, 20)).sendall(b"GET / HTTP/1.0\r\n\r\n")
+        uvloop.run(case(bound))
+        socket.create_server(address).close()  # every descriptor was closed
+    assert served_in[99] - served_in[0] < 25

@@ -1,0 +1,51 @@
+"""The Queries tab: the statements that cost a database the most time."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from raylite.client.monitoring.insights import fetch_query_insights
+from raylite.ui.grids import Grid, make_number_column_definition, make_text_column_definition
+from raylite.ui.location import Location, Navigator
+from raylite.ui.parts import add_toolbar, add_toolbar_button, run_or_show_error
+from raylite.ui.table_sql import UI_QUERY_MARKER_COMMENT
+
+_GRID_COLUMNS: Final = (
+    make_text_column_definition("query", "query", flex=4, minWidth=280),
+    make_number_column_definition("runs", "runs"),
+    make_number_column_definition("mean", "mean (ms)"),
+    make_number_column_definition("slowest", "slowest (ms)"),
+    make_number_column_definition("read", "rows read"),
+    make_number_column_definition("written", "rows written"),
+    make_text_column_definition("scans", "full scans"),
+    make_text_column_definition("index", "suggested index", flex=2, minWidth=200),
+)
+
+
+class QueriesTab:
+    """The web UI tab that lists a database's most expensive queries, as `raylite insights` does."""
+
+    def __init__(self, name: str, navigator: Navigator) -> None:
+        self._database_name = name
+        with add_toolbar():
+            add_toolbar_button("Refresh", "refresh", navigator.reload)
+        self._grid = Grid(_GRID_COLUMNS, "No queries to show")
+
+    async def show(self, location: Location) -> None:
+        """Fetch the database's query statistics again, and show them in the grid."""
+        self._grid.show_loading()
+        self._grid.set_rows(
+            [
+                {
+                    "query": one.text, "runs": one.runs, "mean": round(one.ms / one.runs, 2),
+                    "slowest": round(one.slowest_ms, 2), "read": one.rows_read, "written": one.rows_written,
+                    "scans": ", ".join(one.scans), "index": one.index,
+                }
+                for one in await run_or_show_error(partial(fetch_query_insights, self._database_name)) or ()
+                if not one.text.startswith(UI_QUERY_MARKER_COMMENT)
+            ]
+        )  # fmt: skip

@@ -1,0 +1,127 @@
+"""The Schema tab: the columns, foreign keys, indexes and triggers of a table."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from nicegui import ui
+
+from raylite.client.sync import Database
+from raylite.protocol.errors import Error
+from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
+from raylite.ui.constraints import read_foreign_keys, read_unique_keys
+from raylite.ui.downloads import PendingDownloads, add_download_button
+from raylite.ui.grids import Grid, make_text_column_definition
+from raylite.ui.location import Location, Navigator
+from raylite.ui.parts import (
+    add_heading,
+    add_toolbar,
+    add_toolbar_button,
+    show_error_messages,
+)
+from raylite.ui.table_sql import (
+    BoundSql,
+    Column,
+    DatabaseOrPastState,
+    describe_table,
+    fetch_rows,
+)
+
+_CREATE_STATEMENTS_SQL: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
+AND {EXCLUDE_VECTOR_OBJECTS_SQL} ORDER BY type = 'trigger', type = 'index', name"""
+_GRID_COLUMNS: Final = ("column", "type", "constraints", "default", "references")
+_EXPORT_OPTIONS_BY_MENU_LABEL: Final = {
+    "Schema as SQL": ("-schema.sql", False),
+    "Database as SQL": (".sql", True),
+    "Database as SQLite file": (".sqlite", True),
+}
+"""For each entry of the download menu, the suffix of the file name and whether the export includes the rows."""
+
+
+@dataclass(frozen=True)
+class TableSchemaDisplay:
+    """A table's schema for display: one row for each column, and the SQL of the table, its indexes and triggers."""
+
+    columns: list[dict[str, str]]
+    create_statements_sql: str
+
+
+def read_table_schema(source: DatabaseOrPastState, name: str) -> TableSchemaDisplay:
+    """Return the schema of a table or view."""
+    foreign_keys, unique_keys = read_foreign_keys(source, name), read_unique_keys(source, name)
+    columns = [
+        {
+            "column": one.name, "type": one.type, "constraints": _format_constraints(one, unique_keys),
+            "default": one.default or "",
+            "references": ", ".join(str(key) for key in foreign_keys if one.name in key.columns),
+        }
+        for one in describe_table(source, name).columns
+    ]  # fmt: skip
+    return TableSchemaDisplay(
+        columns,
+        "\n\n".join(f"{sql!s};" for (sql,) in fetch_rows(source, BoundSql(_CREATE_STATEMENTS_SQL, (name,)))),
+    )
+
+
+def _format_constraints(column: Column, unique_keys: Sequence[Sequence[str]]) -> str:
+    held = {
+        "PRIMARY KEY": column.primary_key_position,
+        "NOT NULL": column.not_null,
+        "GENERATED": column.is_generated,
+    }
+    unique = (
+        "UNIQUE" if len(key) == 1 else f"UNIQUE ({', '.join(key)})"
+        for key in unique_keys
+        if column.name in key
+    )
+    return ", ".join([*(name for name, holds in held.items() if holds), *unique])
+
+
+class SchemaTab:
+    """The tab that shows the schema of one table at a time, and offers the whole database for download."""
+
+    def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
+        self._database, self._pending_downloads = database, downloads
+        self._table_name: str | None = None
+        with add_toolbar():
+            self._heading = add_heading()
+            add_toolbar_button("Refresh", "refresh", navigator.reload)
+            ui.space()
+            add_download_button(_EXPORT_OPTIONS_BY_MENU_LABEL, self._download_database_export)
+        self._error_panel = ui.column().classes("w-full empty:hidden")
+        self._grid = Grid(
+            [make_text_column_definition(name, name) for name in _GRID_COLUMNS], "No table to show"
+        )
+        self._schema_sql_label = ui.label().classes(
+            "w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10"
+        )
+        self._schema_sql_label.classes("font-mono whitespace-pre-wrap empty:hidden")
+
+    async def show(self, location: Location) -> None:
+        """Read and show the schema of the location's table."""
+        name = self._table_name = location.table
+        self._heading.text, self._schema_sql_label.text = name or "", ""
+        self._grid.show_loading()
+        schema, problems = TableSchemaDisplay([], ""), []
+        try:
+            if name is not None:
+                schema = await asyncio.to_thread(read_table_schema, self._database, name)
+        except Error as error:
+            problems = [str(error)]
+        if name == self._table_name:
+            show_error_messages(self._error_panel, problems)
+            self._grid.set_rows(schema.columns)
+            self._schema_sql_label.text = schema.create_statements_sql
+
+    async def _download_database_export(self, choice: str) -> None:
+        ending, has_rows = _EXPORT_OPTIONS_BY_MENU_LABEL[choice]
+        await self._pending_downloads.start_download(
+            self._database.name + ending, partial(self._database.export, data=has_rows)
+        )

@@ -1,0 +1,101 @@
+"""Serve the web pages from this process, to browsers that have the printed secret key."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+from urllib.parse import parse_qsl, urlencode
+
+import uvicorn
+from fastapi import FastAPI
+from nicegui import ui
+from starlette.requests import HTTPConnection
+from starlette.responses import PlainTextResponse, RedirectResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from raylite.protocol.errors import Unreachable
+from raylite.runtime.platform.machine import describe_exception
+from raylite.ui.downloads import DOWNLOAD_ROUTE, PendingDownloads
+from raylite.ui.monitor import SystemMonitor
+from raylite.ui.pages import WebPages
+
+ACCESS_KEY_COOKIE_NAME: Final = "raylite-ui"
+BROWSER_RECONNECT_TIMEOUT_SECONDS: Final = 60.0
+"""How long a browser may stay disconnected. After that it reloads the page, and loses its sorting and SQL text."""
+
+
+class AccessKeyMiddleware:
+    """ASGI middleware that rejects requests without the web UI's secret access key.
+
+    A browser's first request has the key in its URL. The response stores the key in a same-site cookie,
+    which authorizes later requests and which other sites cannot use.
+    """
+
+    def __init__(self, app: ASGIApp, key: str) -> None:
+        self._app, self._access_key = app, key
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Check the key of an HTTP request or WebSocket connection, and pass it on or reject it."""
+        if scope["type"] not in ("http", "websocket"):
+            await self._app(scope, receive, send)
+            return
+        query = parse_qsl(scope["query_string"].decode("latin-1"), keep_blank_values=True)
+        given = dict(query).get("key", "")
+        if scope["type"] == "http" and secrets.compare_digest(given.encode(), self._access_key.encode()):
+            rest = urlencode([pair for pair in query if pair[0] != "key"])
+            answer = RedirectResponse(scope["path"] + (rest and f"?{rest}"), 303)
+            answer.set_cookie(ACCESS_KEY_COOKIE_NAME, self._access_key, httponly=True, samesite="strict")
+            await answer(scope, receive, send)
+        elif secrets.compare_digest(
+            HTTPConnection(scope).cookies.get(ACCESS_KEY_COOKIE_NAME, "").encode(), self._access_key.encode()
+        ):
+            await self._app(scope, receive, send)
+        elif scope["type"] == "http":
+            words = (
+                "Access denied. Open the full URL that `raylite ui` printed, which contains the access key.\n"
+            )
+            await PlainTextResponse(words, 403)(scope, receive, send)
+        else:
+            await send({"type": "websocket.close", "code": 1008})
+
+
+def build_asgi_app(monitor: SystemMonitor, key: str) -> FastAPI:
+    """Return the ASGI application of the web pages, protected by this key."""
+    app = FastAPI(openapi_url=None)
+    downloads = PendingDownloads()
+    app.add_api_route(DOWNLOAD_ROUTE, downloads.send_file)
+    WebPages(monitor, downloads)
+    ui.run_with(
+        app, title="raylite", show_welcome_message=False, reconnect_timeout=BROWSER_RECONNECT_TIMEOUT_SECONDS
+    )
+    app.add_middleware(AccessKeyMiddleware, key=key)
+    return app
+
+
+def serve(monitor: SystemMonitor, host: str, port: int, ready: Callable[[str], None]) -> None:
+    """Serve the web pages until Ctrl-C. `ready` is called with the URL to open."""
+    key = secrets.token_urlsafe(16)
+    try:
+        listener = socket.create_server((host, port))
+    except OSError as error:
+        advice = "Check that --host is an address of this machine, or choose another --port."
+        raise Unreachable(f"cannot listen on {host}:{port}", describe_exception(error), advice) from error
+    server = uvicorn.Server(uvicorn.Config(build_asgi_app(monitor, key), log_level="warning"))
+
+    async def run() -> None:
+        watching = asyncio.create_task(monitor.run())
+        ready(f"http://{host}:{listener.getsockname()[1]}/?key={key}")
+        try:
+            await server.serve(sockets=[listener])
+        finally:
+            watching.cancel()
+
+    with suppress(KeyboardInterrupt):
+        asyncio.run(run())

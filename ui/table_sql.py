@@ -1,0 +1,269 @@
+"""The SQL of the data browser. Names are always quoted, and values are always bound."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from raylite.client.sync import Database, Past
+from raylite.protocol.errors import StatementError
+from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
+from raylite.protocol.query import RayliteGeneratedSql, Value
+from raylite.protocol.sql.tokens import quote_identifier
+from raylite.ui.values import MAX_CELL_LENGTH, parse_cell_input
+
+DatabaseOrPastState = Database | Past
+KeyAndCellValues = Sequence[Value]
+"""A row of the table browser's page query: the values of the key columns, and then the values to display."""
+
+UI_QUERY_MARKER_COMMENT: Final = "/* raylite ui */ "
+"""The SQL comment that marks the web UI's own queries, so that the Queries tab can leave them out."""
+SQL_TEMPLATE_BY_FILTER_OPERATOR: Final = {
+    "=": "{} IS ?",
+    "≠": "{} IS NOT ?",
+    "<": "{} < ?",
+    "≤": "{} <= ?",
+    ">": "{} > ?",
+    "≥": "{} >= ?",
+    "contains": "instr(lower({}), lower(?)) > 0",
+    "starts with": "instr(lower({}), lower(?)) = 1",
+    "is NULL": "{} IS NULL",
+    "is not NULL": "{} IS NOT NULL",
+}
+_TEXT_SEARCH_OPERATORS: Final = ("contains", "starts with")
+_ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
+_TABLE_XINFO_HIDDEN_COLUMN_CODE: Final = 1
+"""The value of `hidden` in `PRAGMA table_xinfo` for a virtual table's hidden column.
+
+Generated columns have higher values.
+"""
+_LIST_TABLES_SQL: Final = f"""SELECT name, type FROM pragma_table_list
+WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' AND {EXCLUDE_VECTOR_OBJECTS_SQL}
+ORDER BY name COLLATE NOCASE"""
+_DESCRIBE_TABLE_SQL: Final = """SELECT t.type, t.wr, c.name, c.type, c."notnull", c.dflt_value, c.pk, c.hidden
+FROM pragma_table_list(?1) AS t, pragma_table_xinfo(?1) AS c WHERE t.schema = 'main' ORDER BY c.cid"""
+
+
+class BoundSql(NamedTuple):
+    """A statement and its parameters."""
+
+    text: str
+    params: Sequence[Value] = ()
+
+
+@dataclass(frozen=True)
+class Column:
+    """A column of a table or view.
+
+    `primary_key_position` counts from 1, and is 0 if the column is not part of the primary key.
+    """
+
+    name: str
+    type: str = ""
+    not_null: bool = False
+    default: str | None = None
+    primary_key_position: int = 0
+    is_generated: bool = False
+
+    @property
+    def has_text_affinity(self) -> bool:
+        """Whether the column has TEXT affinity."""
+        declared = self.type.upper()
+        return "INT" not in declared and any(word in declared for word in ("CHAR", "CLOB", "TEXT"))
+
+
+class SortOrder(NamedTuple):
+    """How the table browser sorts rows: the index of the sort column, and the direction."""
+
+    column_index: int
+    descending: bool = False
+
+
+@dataclass(frozen=True)
+class RowFilter:
+    """A condition on a column.
+
+    `operator` is a key of `SQL_TEMPLATE_BY_FILTER_OPERATOR`, and `operand_text` is what the user typed.
+    """
+
+    column: Column
+    operator: str
+    operand_text: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.column.name} {self.operator} {self.operand_text if self.params else ''}".rstrip()
+
+    @property
+    def params(self) -> tuple[Value, ...]:
+        """The values to bind to the filter's SQL condition."""
+        if "?" not in SQL_TEMPLATE_BY_FILTER_OPERATOR[self.operator]:
+            return ()
+        return (
+            self.operand_text
+            if self.operator in _TEXT_SEARCH_OPERATORS
+            else parse_cell_input(self.operand_text, is_text=self.column.has_text_affinity),
+        )
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table or view. `key_columns` has the columns that identify a row, and is empty if rows cannot be identified."""
+
+    name: str
+    columns: tuple[Column, ...]
+    key_columns: tuple[str, ...]
+
+    def select_page_sql(
+        self, filters: Sequence[RowFilter], sort: SortOrder | None, limit: int, offset: int
+    ) -> BoundSql:
+        """Build the SELECT for one page of the table browser: the key columns, and then all values.
+
+        Long values are truncated to just above the length that a grid cell shows.
+        """
+        text, params = self._select_sql(
+            [*map(_qualify_column, self.key_columns), *map(_displayed_value_sql, self.columns)], filters, sort
+        )
+        return BoundSql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
+
+    def matching_rows_sql(self, filters: Sequence[RowFilter] = (), sort: SortOrder | None = None) -> BoundSql:
+        """Build the SELECT for all rows that pass `filters`. Long values are not truncated."""
+        return self._select_sql([_qualify_column(column.name) for column in self.columns], filters, sort)
+
+    def select_keys_and_values_sql(self, limit: int) -> BoundSql:
+        """Build the SELECT for the first `limit` rows in key order: the key columns, and then all columns.
+
+        Long values are not truncated.
+        """
+        names = (*self.key_columns, *(column.name for column in self.columns))
+        return BoundSql(
+            f"{self._select_sql([*map(_qualify_column, names)], (), None).text} LIMIT ?", (limit,)
+        )
+
+    def count_rows_sql(self, filters: Sequence[RowFilter]) -> BoundSql:
+        """Build the query that counts the matching rows."""
+        text, params = self._from_where_clause(filters)
+        return BoundSql(f"SELECT count(*) {text}", params)
+
+    def insert_sql(self, values: Mapping[str, Value]) -> BoundSql:
+        """Build the INSERT of one row. Columns without a value get their defaults."""
+        names, marks = ", ".join(map(quote_identifier, values)), ", ".join("?" * len(values))
+        row = f"({names}) VALUES ({marks})" if values else "DEFAULT VALUES"
+        return BoundSql(f"INSERT INTO {quote_identifier(self.name)} {row}", tuple(values.values()))
+
+    def update_sql(self, row: KeyAndCellValues, column: str, value: Value) -> BoundSql:
+        """Build the UPDATE of one value in one row."""
+        where, params = self._same_row_condition(row)
+        assignment = f"{quote_identifier(column)} = ?{len(params) + 1}"
+        return BoundSql(
+            f"UPDATE {quote_identifier(self.name)} AS t SET {assignment} WHERE {where}", (*params, value)
+        )
+
+    def delete_sql(self, row: KeyAndCellValues) -> BoundSql:
+        """Build the DELETE of one row."""
+        where, params = self._same_row_condition(row)
+        return BoundSql(f"DELETE FROM {quote_identifier(self.name)} AS t WHERE {where}", params)
+
+    def _select_sql(
+        self, expressions: Sequence[str], filters: Sequence[RowFilter], sort: SortOrder | None
+    ) -> BoundSql:
+        # The key breaks ties. Otherwise a row could appear on two pages, or on none.
+        names = (self.columns[sort.column_index].name, *self.key_columns) if sort else self.key_columns
+        direction = " DESC" if sort and sort.descending else ""
+        order = ", ".join(_qualify_column(name) + direction for name in names)
+        text, params = self._from_where_clause(filters)
+        return BoundSql(f"SELECT {', '.join(expressions)} {text}{order and f' ORDER BY {order}'}", params)
+
+    def _from_where_clause(self, filters: Sequence[RowFilter]) -> BoundSql:
+        where = " AND ".join(
+            SQL_TEMPLATE_BY_FILTER_OPERATOR[one.operator].format(_qualify_column(one.column.name))
+            for one in filters
+        )
+        params = tuple(value for one in filters for value in one.params)
+        return BoundSql(f"FROM {quote_identifier(self.name)} AS t{where and f' WHERE {where}'}", params)
+
+    def _same_row_condition(self, row: KeyAndCellValues) -> BoundSql:
+        """Return a WHERE condition that matches this row, but not another row that has since been given its rowid.
+
+        SQLite reuses the rowid of a deleted row, and VACUUM renumbers rows. So the primary key must match too, or
+        all values if the table has no primary key.
+        """
+        params, cells = (
+            [*row[: len(self.key_columns)]],
+            [*zip(self.columns, row[len(self.key_columns) :], strict=True)],
+        )
+        compared = [cell for cell in cells if cell[0].primary_key_position] or cells
+        marks: list[str] = []
+        for _, value in compared:
+            mark = f"?{len(params) + 1}"
+            if isinstance(value, str) and "\0" in value:  # such a string cannot be bound
+                marks.append(f"CAST({mark} AS TEXT)")
+                params.append(value.encode())
+            else:
+                marks.append(mark)
+                params.append(value)
+        shown = ", ".join(_displayed_value_sql(column) for column, _ in compared)
+        return BoundSql(f"{self._key_equals_condition()} AND ({shown}) IS ({', '.join(marks)})", params)
+
+    def _key_equals_condition(self) -> str:
+        # A primary key can distinguish texts that its column's collation does not. The first test uses the index.
+        assert self.key_columns, "only rows with a key can be changed"
+        return " AND ".join(
+            f"{name} = ?{number} AND {name} = ?{number} COLLATE BINARY"
+            for number, name in enumerate(map(_qualify_column, self.key_columns), 1)
+        )
+
+
+def _qualify_column(column: str) -> str:
+    """Return a column name with the table alias. Without it, SQLite can read an unknown quoted name as a string."""
+    return f"t.{quote_identifier(column)}"
+
+
+def _displayed_value_sql(column: Column) -> str:
+    name = _qualify_column(column.name)
+    return f"CASE WHEN octet_length({name}) > {MAX_CELL_LENGTH} THEN {_truncated_value_sql(name)} ELSE {name} END"
+
+
+def _truncated_value_sql(name: str) -> str:
+    # `substr` ends a text at a NUL character. The cell would then look complete, and could be edited.
+    head = f"substr({name}, 1, {MAX_CELL_LENGTH + 1})"
+    return f"iif(typeof({name}) = 'text' AND instr({name}, char(0)), {head} || char(0), {head})"
+
+
+def list_tables(source: DatabaseOrPastState) -> dict[str, str]:
+    """Return the type of each of the user's tables and views, by name: `table`, `virtual` or `view`."""
+    return {str(name): str(kind) for name, kind in fetch_rows(source, BoundSql(_LIST_TABLES_SQL))}
+
+
+def describe_table(source: DatabaseOrPastState, name: str) -> Table:
+    """Read the columns and the key of a table or view. Raise `StatementError` if it does not exist."""
+    found = fetch_rows(source, BoundSql(_DESCRIBE_TABLE_SQL, (name,)))
+    if not found:
+        raise StatementError(f"no such table: {name}")
+    columns = tuple(
+        Column(
+            str(column), str(declared), bool(not_null), None if default is None else str(default),
+            int(position or 0), bool(hidden),
+        )
+        for _, _, column, declared, not_null, default, position, hidden in found
+        if hidden != _TABLE_XINFO_HIDDEN_COLUMN_CODE
+    )  # fmt: skip
+    kind, without_rowid = found[0][:2]
+    if kind == "view":
+        return Table(name, columns, ())
+    if without_rowid:
+        key = sorted(
+            (one for one in columns if one.primary_key_position), key=lambda one: one.primary_key_position
+        )
+        return Table(name, columns, tuple(one.name for one in key))
+    taken = {str(row[2]).lower() for row in found}
+    return Table(name, columns, tuple(one for one in _ROWID_NAMES if one not in taken)[:1])
+
+
+def fetch_rows(source: DatabaseOrPastState, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
+    """Run a statement and return its rows."""
+    return (
+        source.prepare(RayliteGeneratedSql(UI_QUERY_MARKER_COMMENT + sql.text))
+        .bind(*sql.params)
+        .raw(timeout=timeout)
+    )

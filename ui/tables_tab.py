@@ -1,0 +1,351 @@
+"""The Tables tab: browses and edits one table. SQLite does all sorting, filtering and paging."""
+
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# NiceGUI leaves parts of its types open.
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from nicegui import ui
+
+from raylite.client.monitoring.wording import count_with_noun
+from raylite.client.sync import Database, Past
+from raylite.protocol.errors import Error
+from raylite.protocol.query import RayliteGeneratedSql, Value
+from raylite.ui.constraints import ForeignKey, read_foreign_keys
+from raylite.ui.dialogs import ask_for_new_row_and_insert, confirm
+from raylite.ui.downloads import (
+    SUFFIXES_BY_DOWNLOAD_FORMAT,
+    PendingDownloads,
+    add_download_button,
+    write_rows_to_file,
+)
+from raylite.ui.filter_bar import FilterBar
+from raylite.ui.grids import ROWS_PER_PAGE, Pager, SqliteRowsGrid
+from raylite.ui.location import Location, Navigator
+from raylite.ui.parts import (
+    INPUT_FIELD_STYLE_PROPS,
+    LOADING_TEXT,
+    add_heading,
+    add_toolbar,
+    add_toolbar_button,
+    run_or_show_error,
+    show_error_messages,
+)
+from raylite.ui.table_sql import (
+    UI_QUERY_MARKER_COMMENT,
+    BoundSql,
+    DatabaseOrPastState,
+    SortOrder,
+    Table,
+    describe_table,
+    fetch_rows,
+    list_tables,
+)
+from raylite.ui.values import CELL_INPUT_HINT, format_value_for_editing, parse_cell_input
+
+ROW_COUNT_TIMEOUT_SECONDS: Final = 5.0
+"""The timeout for counting the rows that match the table browser's filters. After it, the page shows no total."""
+
+
+class TablesTab:
+    """The tab that browses and edits a table. It can also show an earlier state, which is read-only."""
+
+    def __init__(self, database: Database, downloads: PendingDownloads, navigator: Navigator) -> None:
+        self._database, self._pending_downloads = database, downloads
+        self._database_or_past_state: DatabaseOrPastState = database
+        self._navigator, self._location = navigator, Location("tables")
+        self._foreign_keys: Sequence[ForeignKey] = ()
+        self._selected_table: Table | None = None
+        self._sort_order: SortOrder | None = None
+        self._page_rows_by_grid_id: dict[str, Sequence[Value]] = {}
+        self._total_row_count: int | None = None
+        self._selected_row_ids: list[str] = []
+        self._are_grid_columns_set = False
+        self._user_action_lock = asyncio.Lock()  # requests take effect in the order of the clicks
+        with add_toolbar():
+            self._heading = add_heading()
+            filter_button = add_toolbar_button("Filter", "filter_alt", None)
+            add_toolbar_button("Refresh", "refresh", navigator.reload)
+            self._as_of_time_input = (
+                ui.input("As of (time or bookmark)")
+                .props(f"{INPUT_FIELD_STYLE_PROPS} clearable")
+                .classes("w-full sm:w-64")
+            )
+            self._as_of_time_input.on("keydown.enter", self._go_to_moment).on("clear", self._go_to_moment)
+            ui.space()
+            self._add_row_button = add_toolbar_button("Add row", "add", self._add_row)
+            self._delete_button = add_toolbar_button("Delete rows", "delete", self._delete_selected_rows)
+            self._download_button = add_download_button(SUFFIXES_BY_DOWNLOAD_FORMAT, self._download_rows)
+        self._filter_bar = FilterBar(
+            lambda conditions: navigator.go_to(replace(self._location, conditions=conditions))
+        )
+        filter_button.on_click(self._filter_bar.toggle_form)
+        self._error_panel = ui.column().classes("w-full empty:hidden")
+        self._grid = SqliteRowsGrid(self._set_sort_order)
+        self._grid.on_row_selection_change(self._on_rows_selected)
+        self._grid.ag_grid_element.on("cellEditRequest", self._on_cell_edited, ["rowId", "colId", "newValue"])
+        with add_toolbar():
+            self._pager = Pager(self._show_current_page)
+            ui.space()
+            self._editing_hint_label = ui.label().classes("muted text-xs")
+        self._open_table(None, database)
+
+    async def show(self, location: Location) -> None:
+        """Read and show the rows that a location names."""
+        async with self._user_action_lock:
+            previous, self._location, name = self._location, location, location.table
+            self._heading.text = name or ""
+            if location.at != previous.at:
+                self._as_of_time_input.value = location.at
+            if (name, location.at) != (previous.table, previous.at):
+                self._open_table(None, self._database)
+            elif location.conditions != previous.conditions:
+                self._pager.offset = 0
+                self._grid.show_loading()
+                self._grid.scroll_to_top()
+            try:
+                source, table, self._foreign_keys = await asyncio.to_thread(self._describe, location)
+            except Error as error:
+                self._open_table(None, self._database)
+                self._grid.show_note("The table could not be read.")
+                show_error_messages(self._error_panel, [str(error)])
+                return
+            self._open_table(table, source)
+            await self._load_page()
+        await self._count_matching_rows()
+
+    def _describe(self, location: Location) -> tuple[DatabaseOrPastState, Table | None, list[ForeignKey]]:
+        source = self._database.at(location.at) if location.at else self._database
+        # Without a table, listing again tells an empty database from one that cannot be read.
+        name = next(iter(list_tables(source)), None) if location.table is None else location.table
+        if name is None:
+            return source, None, []
+        return source, describe_table(source, name), read_foreign_keys(source, name)
+
+    async def _go_to_moment(self) -> None:
+        await self._navigator.go_to(replace(self._location, at=(self._as_of_time_input.value or "").strip()))
+
+    def _open_table(self, table: Table | None, source: DatabaseOrPastState) -> None:
+        """Show a table from the current or an earlier database state. Keep the sorting and page if possible."""
+        is_same = table is not None and table == self._selected_table
+        self._selected_table, self._database_or_past_state, self._total_row_count = table, source, None
+        self._filter_bar.show(table.columns if table else (), self._location.conditions)
+        if not is_same:
+            (
+                self._sort_order,
+                self._page_rows_by_grid_id,
+                self._selected_row_ids,
+                self._are_grid_columns_set,
+            ) = None, {}, [], False
+            self._pager.reset_to_first_page()
+            self._grid.show_note(LOADING_TEXT)
+        self._add_row_button.enabled, self._download_button.enabled = self._is_editable, table is not None
+        self._on_rows_selected(self._selected_row_ids)
+        if self._is_editable:
+            self._editing_hint_label.text = f"Double-click a cell to edit it. {CELL_INPUT_HINT}"
+        elif isinstance(source, Past):
+            self._editing_hint_label.text = f"Read-only state at bookmark {source.bookmark}"
+        else:
+            self._editing_hint_label.text = "Read-only: these rows have no key." if table else ""
+
+    @property
+    def _is_editable(self) -> bool:
+        return (
+            self._database_or_past_state is self._database
+            and self._selected_table is not None
+            and bool(self._selected_table.key_columns)
+        )
+
+    async def _set_sort_order(self, sort: SortOrder | None) -> None:
+        if sort is not None and (
+            self._selected_table is None or sort.column_index >= len(self._selected_table.columns)
+        ):
+            return  # the click was on the previous table
+        self._sort_order, self._pager.offset = sort, 0
+        await self._show_current_page()
+
+    async def _show_current_page(self) -> None:
+        async with self._user_action_lock:
+            self._grid.show_loading()
+            await self._load_page()
+            self._grid.scroll_to_top()
+
+    async def _load_page(self) -> None:
+        show_error_messages(self._error_panel, [])
+        if (table := self._selected_table) is None:
+            self._grid.show_note("This database has no tables. Create one in the SQL tab.")
+            return
+        offset, found = self._pager.offset, []
+        try:
+            sql = table.select_page_sql(
+                self._filter_bar.active_filters, self._sort_order, ROWS_PER_PAGE + 1, offset
+            )
+            found = await asyncio.to_thread(fetch_rows, self._database_or_past_state, sql)
+        except Error as error:
+            show_error_messages(self._error_panel, [str(error)])
+            self._total_row_count = None
+        else:
+            if offset and not found:  # the rows of this page were deleted
+                self._pager.offset = 0
+                await self._load_page()
+                return
+            if len(found) <= ROWS_PER_PAGE:
+                self._total_row_count = offset + len(found)
+            elif self._total_row_count is not None and self._total_row_count < offset + len(
+                found
+            ):  # the table has grown
+                self._total_row_count = None
+        split, has_more = len(table.key_columns), len(found) > ROWS_PER_PAGE
+        self._page_rows_by_grid_id = {
+            _grid_row_id(table.name, row[:split] or number): row
+            for number, row in enumerate(found[:ROWS_PER_PAGE], offset)
+        }
+        cells = {key: row[split:] for key, row in self._page_rows_by_grid_id.items()}
+        if self._are_grid_columns_set:
+            self._grid.replace_displayed_rows(cells)
+        else:
+            self._grid.set_columns_and_rows(
+                table.columns,
+                cells,
+                editable=self._is_editable,
+                foreign_keys=self._foreign_keys,
+                at=self._location.at,
+            )
+        self._are_grid_columns_set = True
+        self._pager.show_row_range(len(cells), self._total_row_count, has_more=has_more)
+
+    async def _count_matching_rows(self) -> None:
+        """Count the table's rows that pass the filters, and show the total.
+
+        The count can be slow, so it runs without the lock that serializes the user's actions.
+        """
+        table, source, filters = asked = (
+            self._selected_table,
+            self._database_or_past_state,
+            self._filter_bar.active_filters,
+        )
+        if table is None or self._total_row_count is not None:
+            return
+        with suppress(Error):
+            found = await asyncio.to_thread(
+                fetch_rows, source, table.count_rows_sql(filters), ROW_COUNT_TIMEOUT_SECONDS
+            )
+            async with self._user_action_lock:
+                if (
+                    asked
+                    == (self._selected_table, self._database_or_past_state, self._filter_bar.active_filters)
+                    and self._total_row_count is None
+                ):
+                    self._total_row_count = int(found[0][0] or 0)
+                    has_more = self._pager.offset + ROWS_PER_PAGE < self._total_row_count
+                    self._pager.show_row_range(
+                        len(self._page_rows_by_grid_id), self._total_row_count, has_more=has_more
+                    )
+
+    def _on_rows_selected(self, ids: list[str]) -> None:
+        self._selected_row_ids = ids
+        self._delete_button.enabled = bool(ids) and self._is_editable
+
+    async def _on_cell_edited(self, event: Any) -> None:
+        table, row, text = (
+            self._selected_table,
+            self._page_rows_by_grid_id.get(event.args["rowId"]),
+            event.args.get("newValue") or "",
+        )
+        if table is None or row is None or not self._is_editable:
+            ui.notify("Not saved: the row is no longer on this page.", type="warning")
+            return
+        index, split = int(event.args["colId"]), len(table.key_columns)
+        column = table.columns[index]
+        if text == format_value_for_editing(row[split + index], is_text=column.has_text_affinity):
+            return
+        changes = await self._write_or_show_error(
+            [table.update_sql(row, column.name, parse_cell_input(text, is_text=column.has_text_affinity))]
+        )
+        if changes is not None:
+            ui.notify(
+                "Saved"
+                if changes
+                else "Not saved: the row was changed or deleted, or the table ignored the change."
+            )
+        await self.show(self._location)
+
+    async def _add_row(self) -> None:
+        if (table := self._selected_table) is None:
+            return
+
+        changes = await ask_for_new_row_and_insert(
+            table, lambda values: self._run_in_transaction([table.insert_sql(values)])
+        )
+        if changes is not None:
+            ui.notify("Added 1 row" if changes else "Not added: the table ignored the row.")
+            await self._navigator.reload()
+
+    async def _delete_selected_rows(self) -> None:
+        if (table := self._selected_table) is None:
+            return
+        rows = [
+            self._page_rows_by_grid_id[one]
+            for one in self._selected_row_ids
+            if one in self._page_rows_by_grid_id
+        ]
+        if rows and await confirm(f"Delete {count_with_noun(len(rows), 'row')} from {table.name}?", "Delete"):
+            if (
+                changes := await self._write_or_show_error([table.delete_sql(row) for row in rows])
+            ) is not None:
+                others = (
+                    " This includes the effects of foreign keys and triggers." if changes > len(rows) else ""
+                )
+                ui.notify(f"{count_with_noun(changes, 'row')} affected.{others}")
+            await self._navigator.reload()
+
+    async def _write_or_show_error(self, statements: Sequence[BoundSql]) -> int | None:
+        """Run statements in one transaction. Return the number of changes, or None after showing an error."""
+        async with self._user_action_lock:
+            return await run_or_show_error(partial(self._run_in_transaction, statements))
+
+    def _run_in_transaction(self, statements: Sequence[BoundSql]) -> int:
+        """Run statements in one transaction, and return the number of changes."""
+        bound = [self._database.prepare(text).bind(*params) for text, params in statements]
+        return sum(one.meta.changes for one in self._database.batch(bound))
+
+    async def _download_rows(self, form: str) -> None:
+        if (table := self._selected_table) is not None:
+            write = partial(
+                _write_table_to_file,
+                self._database_or_past_state,
+                table,
+                table.matching_rows_sql(self._filter_bar.active_filters, self._sort_order),
+                form,
+            )
+            await self._pending_downloads.start_download(
+                f"{table.name}.{SUFFIXES_BY_DOWNLOAD_FORMAT[form]}", write
+            )
+
+
+def _write_table_to_file(
+    source: DatabaseOrPastState, table: Table, sql: BoundSql, form: str, path: Path
+) -> None:
+    with (
+        source.prepare(RayliteGeneratedSql(UI_QUERY_MARKER_COMMENT + sql.text))
+        .bind(*sql.params)
+        .stream() as stream
+    ):
+        write_rows_to_file(path, form, [column.name for column in table.columns], stream)
+
+
+def _grid_row_id(table: str, key: object) -> str:
+    """Return a hash of a row's key, which identifies the row in the browser's grid.
+
+    The key itself stays on the server, where no conversion to JavaScript can change it.
+    """
+    return hashlib.blake2b(ascii((table, key)).encode(), digest_size=12).hexdigest()
