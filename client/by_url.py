@@ -16,6 +16,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from raylite.client import pickles
 from raylite.client.database import AsyncDatabase, DatabaseInfo
 from raylite.client.features.usage.report import Usage
 from raylite.client.moments import format_time_us
@@ -35,6 +36,8 @@ from raylite.router.remote.gateway import GatewayClient, retry_read
 from raylite.router.remote.transport import GatewayRouter, look_up
 
 ResultT = TypeVar("ResultT")
+
+pickles.register_url_kinds()
 
 _ADMIN_SECONDS: Final = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterable
 
+from raylite.client import pickles  # noqa: F401 - it defines how handles are pickled
 from raylite.client.admin import open_database_handle
 from raylite.client.catalogue import check_is_string, find_database, uses_gateway
 from raylite.client.database import AsyncDatabase

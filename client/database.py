@@ -14,11 +14,11 @@ from typing import Protocol, Self, TypeVar
 
 import msgspec
 
-from raylite.client.execution.askers import PrimaryAsker
 from raylite.client.execution.conversion import Bindable
+from raylite.client.execution.executors import PrimaryExecutor
 from raylite.client.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.client.execution.results import Result, TimedQueryResponse, results_from_response
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.features.feed.settings import (
     alter_change_feed_settings,
     build_retention_change,
@@ -77,19 +77,19 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         seconds: The default time limit for a query, in seconds.
     """
 
-    _asker: PrimaryAsker
+    _executor: PrimaryExecutor
 
     def __init__(
         self,
         router: Router,
         database_id: str,
-        desk: AdminOperations,
+        admin: AdminOperations,
         seconds: float | None = None,
     ) -> None:
         seconds = router.config.query_seconds if seconds is None else seconds
         self.name, self.seconds = router.name, seconds
-        self._router, self._desk = router, desk
-        self._asker = PrimaryAsker(router, database_id, seconds)
+        self._router, self._admin = router, admin
+        self._executor = PrimaryExecutor(router, database_id, seconds)
 
     def __repr__(self) -> str:
         return f"<database {self.url or self.name} from {self.region}>"
@@ -111,19 +111,22 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         return self._router.region
 
     @property
-    def asker(self) -> PrimaryAsker:
+    def executor(self) -> PrimaryExecutor:
         """Internal: the object that runs the queries."""
-        return self._asker
+        return self._executor
+
+    asker = executor
+    """Internal: the former name of `executor`."""
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs on the primary. See `Database.prepare`."""
-        return AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql))
+        return AsyncStatement(self._executor, build_validated_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several statements on the primary in one transaction. See `Database.batch`."""
-        return await run_batch(self._asker, statements, timeout)
+        return await run_batch(self._executor, statements, timeout)
 
     async def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
         """Run an SQL script on the primary, committing each statement separately. See `Database.exec`."""
@@ -136,7 +139,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         See `Database.with_session`.
         """
         state = initial_session_state(constraint or FIRST_UNCONSTRAINED)
-        return AsyncSession(SessionAsker(self._router, self._asker.database_id, self.seconds, state))
+        return AsyncSession(SessionExecutor(self._router, self._executor.database_id, self.seconds, state))
 
     def transaction(self, *, speculative: bool = False) -> AsyncTransaction:
         """Create an interactive transaction for use with `async with`. See `Database.transaction`.
@@ -178,12 +181,14 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     async def at(self, moment: Moment, *, anywhere: bool = False) -> AsyncPast:
         """Return a read-only view of the database at an earlier bookmark or time. See `Database.at`."""
         bookmark = await self._resolve_to_bookmark(moment)
-        asker = PrimaryAsker(self._router, self._asker.database_id, self.seconds, bookmark, anywhere=anywhere)
-        return AsyncPast(asker, bookmark)
+        executor = PrimaryExecutor(
+            self._router, self._executor.database_id, self.seconds, bookmark, anywhere=anywhere
+        )
+        return AsyncPast(executor, bookmark)
 
     async def restore(self, moment: Moment) -> Restored:
         """Restore the database to its state at an earlier bookmark or time. See `Database.restore`."""
-        return await self._desk.restore(await self._resolve_to_bookmark(moment))
+        return await self._admin.restore(await self._resolve_to_bookmark(moment))
 
     async def fork(
         self, name: str, moment: Moment | None = None, *, placement: str = "auto"
@@ -191,18 +196,20 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Create an independent copy of the database's current or earlier state. See `Database.fork`."""
         mode = PlacementMode.parse(placement)
         bookmark = "" if moment is None else await self._resolve_to_bookmark(moment)
-        return await self._desk.fork(name, bookmark, mode)
+        return await self._admin.fork(name, bookmark, mode)
 
     async def _resolve_to_bookmark(self, moment: Moment) -> str:
-        return parse_bookmark_or_none(moment) or await self._desk.bookmark_at_time(parse_past_time_us(moment))
+        return parse_bookmark_or_none(moment) or await self._admin.bookmark_at_time(
+            parse_past_time_us(moment)
+        )
 
     async def verify(self) -> Verified:
         """Compare the live database with a copy that is rebuilt from cold storage. See `Database.verify`."""
-        return await self._desk.verify()
+        return await self._admin.verify()
 
     async def span(self) -> TimeSpan:
         """Return the earliest and latest points that are available for time travel. See `Database.span`."""
-        return await self._desk.span()
+        return await self._admin.span()
 
     async def export(
         self,
@@ -225,7 +232,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         )
         if table_format is not None:
             return await loading.export_table(
-                self._asker, target, tables, table_format, escape_formulas, progress, timeout
+                self._executor, target, tables, table_format, escape_formulas, progress, timeout
             )
         form = choose_database_export_format(target, kind)
         if form is TransferFormat.SQLITE and chosen != DumpSelection():
@@ -238,7 +245,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         )
         bookmark = await self._fetch_latest_bookmark(min(max(stop.seconds_left, 0.001), self.seconds))
         exporter = Exporter(
-            self._router, self._asker.database_id, bookmark, stop, progress or _ignore_progress
+            self._router, self._executor.database_id, bookmark, stop, progress or _ignore_progress
         )
         return await exporter.run(target, form, chosen)
 
@@ -257,7 +264,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         stop = CancellationToken(
             resolve_timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config)
         )
-        return Importer(self._router, self._asker.database_id, stop, progress or _ignore_progress)
+        return Importer(self._router, self._executor.database_id, stop, progress or _ignore_progress)
 
     async def load(
         self,
@@ -281,18 +288,22 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         options = TableLoadOptions(
             kind, dict(types or {}), encoding, delimiter, decimal, header, skip_lines, quotes, key, sheet
         )
-        return await loading.load_table(self._asker, table, source, options, progress, timeout)
+        return await loading.load_table(self._executor, table, source, options, progress, timeout)
 
     async def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Record all later changes of some tables in the change feed. See `Database.enable_changes`."""
         await alter_change_feed_settings(
-            self._asker, FeedSettingsChange(tables_to_enable=validate_table_names((table, *tables))), timeout
+            self._executor,
+            FeedSettingsChange(tables_to_enable=validate_table_names((table, *tables))),
+            timeout,
         )
 
     async def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Stop recording the changes of some tables. See `Database.disable_changes`."""
         await alter_change_feed_settings(
-            self._asker, FeedSettingsChange(tables_to_disable=validate_table_names((table, *tables))), timeout
+            self._executor,
+            FeedSettingsChange(tables_to_disable=validate_table_names((table, *tables))),
+            timeout,
         )
 
     async def set_change_retention(
@@ -304,7 +315,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     ) -> None:
         """Limit the age and the size of the change feed. See `Database.set_change_retention`."""
         await alter_change_feed_settings(
-            self._asker, build_retention_change(keep_seconds, keep_bytes), timeout
+            self._executor, build_retention_change(keep_seconds, keep_bytes), timeout
         )
 
     async def create_vector_index(
@@ -319,20 +330,20 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     ) -> VectorIndex:
         """Create or update the vector index of a column. See `Database.create_vector_index`."""
         return await vector_indexes.create_index(
-            self._asker, table, column, dimensions, metric, rebuild, timeout
+            self._executor, table, column, dimensions, metric, rebuild, timeout
         )
 
     async def drop_vector_index(self, table: str, column: str, *, timeout: float | None = None) -> bool:
         """Drop the vector index of a column. See `Database.drop_vector_index`."""
-        return await vector_indexes.drop_index(self._asker, table, column, timeout)
+        return await vector_indexes.drop_index(self._executor, table, column, timeout)
 
     async def vector_indexes(self, *, timeout: float | None = None) -> list[VectorIndex]:
         """Return the database's vector indexes. See `Database.vector_indexes`."""
-        return await vector_indexes.list_indexes(self._asker, timeout)
+        return await vector_indexes.list_indexes(self._executor, timeout)
 
     async def _fetch_latest_bookmark(self, seconds: float) -> str:
         """Return a bookmark that includes every write acknowledged so far."""
-        asked = await self._asker.run_query(Mode.RUN, (SqlStatement("SELECT 1"),), seconds)
+        asked = await self._executor.run_query(Mode.RUN, (SqlStatement("SELECT 1"),), seconds)
         return asked.answer.bookmark
 
     async def close(self) -> None:
@@ -340,11 +351,11 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors. See `Database.info`."""
-        return await self._desk.fetch_database_info()
+        return await self._admin.fetch_database_info()
 
     async def set_placement(self, placement: str) -> None:
         """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
-        await self._desk.set_placement(PlacementMode.parse(placement))
+        await self._admin.set_placement(PlacementMode.parse(placement))
 
     async def set_limits(
         self,
@@ -357,21 +368,21 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         given = {"max_bytes": max_bytes, "read_only": read_only, "protected": protected}
         changes = {name: value for name, value in given.items() if not isinstance(value, EllipsisType)}
         check_limit_changes(changes)
-        return await self._desk.set_limits(changes)
+        return await self._admin.set_limits(changes)
 
     async def usage(self, since: Moment | None = None, until: Moment | None = None) -> Usage:
         """Return what the database has used, by hour, region and role. See `Database.usage`."""
-        return await self._desk.usage(*parse_period_us(since, until))
+        return await self._admin.usage(*parse_period_us(since, until))
 
     async def move(self, region: str) -> None:
         """Move the primary, and regional followers, to another region. See `Database.move`."""
-        await self._desk.relocate(checked_region_name(str(region)), "")
+        await self._admin.relocate(checked_region_name(str(region)), "")
         await self._wait_for_move()
 
     async def set_durability(self, durability: str) -> None:
         """Choose `"region"` or `"multi-region"` for the followers. See `Database.set_durability`."""
         check_setting("durability", durability)
-        await self._desk.relocate("", durability)
+        await self._admin.relocate("", durability)
         await self._wait_for_move()
 
     async def _wait_for_move(self) -> None:
@@ -395,7 +406,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
 def admin_operations(database: AsyncDatabase) -> AdminOperations:
     """Return a handle's administrative operations. Not part of the public API."""
-    return database._desk
+    return database._admin
 
 
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedQueryResponse:
@@ -403,7 +414,7 @@ async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = 
 
     Not part of the public API.
     """
-    return await database._asker.run_query(
+    return await database._executor.run_query(
         Mode.SCRIPT, (build_validated_statement(Mode.SCRIPT, sql),), timeout
     )
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from typing import Self
 
 import msgspec
 
@@ -61,22 +60,19 @@ class HandleRouter(Router):
         super().__init__(
             name, region or node_region(system.default_region), detached, detached, system.config
         )
-        self._system_reference, self._explicit_client_region = system, region
-        self._attached_client_runtime: Runtime | None = None
-
-    def __reduce__(self) -> tuple[type[Self], tuple[str, SystemReference]]:
-        return type(self), (self.name, self._system_reference)
+        self.system, self.chosen_region = system, region
+        self._runtime: Runtime | None = None
 
     def attach_to_runtime(self, runtime: Runtime) -> None:
         """Make the router send its queries through the connections of `runtime`, which belongs to one event loop."""
-        self.region = self._explicit_client_region or node_region(self._system_reference.default_region)
-        self._attached_client_runtime = runtime
+        self.region = self.chosen_region or node_region(self.system.default_region)
+        self._runtime = runtime
         self._set_transport(runtime.transport_for_region(self.region))
         runtime.attached_routers.add(self)
 
     def detach(self) -> None:
         """Stop using the connections of an event loop that is ending."""
-        self._attached_client_runtime = None
+        self._runtime = None
         self._set_transport(_AttachOnFirstUseTransport(self))
 
     async def get_or_attach_runtime(self) -> Runtime:
@@ -88,9 +84,9 @@ class HandleRouter(Router):
             NotAllowed: This process cannot use the handle's system.
             Unreachable: The system is not running.
         """
-        if self._attached_client_runtime is not None:
-            return self._attached_client_runtime
-        runtime = await client_runtime_for_system(self._system_reference)
+        if self._runtime is not None:
+            return self._runtime
+        runtime = await client_runtime_for_system(self.system)
         self.attach_to_runtime(runtime)
         return runtime
 

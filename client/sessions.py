@@ -10,10 +10,10 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
 from raylite.client.deprecated import query_mode_from_deprecated_args
-from raylite.client.execution.askers import QueryExecutor
+from raylite.client.execution.executors import QueryExecutor
 from raylite.client.execution.parameters import build_validated_statement, validate_batch_size
 from raylite.client.execution.results import Result
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.execution.transactions import TransactionExecutor
 from raylite.client.features.calls.request import RemoteFunctionCall
 from raylite.client.features.feed.settings import FeedInfo, read_feed_info, validate_table_names
@@ -43,18 +43,18 @@ class AsyncDatabaseOrSession(AsyncQueryMethods):
         timeout: float | None = None,
     ) -> AsyncChanges:
         """Return an iterator over the committed changes, for use with `async for`. See `Database.changes`."""
-        return AsyncChanges(self._asker, after, follow=follow, idle_timeout=idle_timeout, timeout=timeout)
+        return AsyncChanges(self._executor, after, follow=follow, idle_timeout=idle_timeout, timeout=timeout)
 
     async def snapshot(self, *tables: str, timeout: float | None = None) -> AsyncSnapshot:
         """Read a snapshot of the change feed's tables. See `Database.snapshot`.
 
         The snapshot's `cursor` is the position in the feed at which later changes start.
         """
-        return await take_snapshot(self._asker, validate_table_names(tables), timeout)
+        return await take_snapshot(self._executor, validate_table_names(tables), timeout)
 
     async def change_feed(self, *, timeout: float | None = None) -> FeedInfo:
         """Return the change feed's tables, limits, size and current end. See `Database.change_feed`."""
-        return await read_feed_info(self._asker, timeout)
+        return await read_feed_info(self._executor, timeout)
 
     @overload
     async def call(
@@ -74,7 +74,7 @@ class AsyncDatabaseOrSession(AsyncQueryMethods):
         The function itself may be blocking or `async def`.
         """
         call = RemoteFunctionCall(function, args)
-        return call.unpack_result(await call.send(self._asker, timeout))
+        return call.unpack_result(await call.send(self._executor, timeout))
 
 
 class AsyncSession(AsyncDatabaseOrSession):
@@ -83,24 +83,27 @@ class AsyncSession(AsyncDatabaseOrSession):
     Tasks on the same event loop may share a session. The session runs one query at a time, in the order of the calls.
     """
 
-    _asker: SessionAsker
+    _executor: SessionExecutor
 
-    def __init__(self, asker: SessionAsker) -> None:
-        self._asker = asker
+    def __init__(self, executor: SessionExecutor) -> None:
+        self._executor = executor
 
     def __repr__(self) -> str:
-        router, seen = self._asker.router, self.bookmark
+        router, seen = self._executor.router, self.bookmark
         return f"<session on {router.name} from {router.region}{f' at {seen}' if seen else ''}>"
 
     @property
-    def asker(self) -> QueryExecutor:
+    def executor(self) -> QueryExecutor:
         """Internal: the object that runs the queries."""
-        return self._asker
+        return self._executor
+
+    asker = executor
+    """Internal: the former name of `executor`."""
 
     @property
     def bookmark(self) -> str:
         """The bookmark of the newest state that the session has seen, or `""` if the session has seen no state yet."""
-        return self._asker.bookmark
+        return self._executor.bookmark
 
     def get_bookmark(self) -> str | None:
         """Return the session's bookmark, or None if the session has no bookmark yet, as D1's `getBookmark` does."""
@@ -108,26 +111,26 @@ class AsyncSession(AsyncDatabaseOrSession):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs in this session. See `Database.prepare`."""
-        return AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql))
+        return AsyncStatement(self._executor, build_validated_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several statements atomically in this session. See `Database.batch`."""
-        return await run_batch(self._asker, statements, timeout)
+        return await run_batch(self._executor, statements, timeout)
 
     def see(self, bookmark: str) -> None:
         """Make the session's later queries see a state that is at least as new as a bookmark. See `Session.see`.
 
         Any thread may call this method.
         """
-        self._asker.require_bookmark(bookmark)
+        self._executor.require_bookmark(bookmark)
 
     def read(self, texts: Sequence[Statement], seconds: float, *, mode: Mode) -> Answer | None:
         """Internal: try to run a read within `seconds` on the calling thread. Return None if `answer` is needed."""
         if len(texts) > limits.BATCH_STATEMENTS:
             return None
-        asked = self._asker.try_read_on_calling_thread(mode, tuple(texts), seconds)
+        asked = self._executor.try_read_on_calling_thread(mode, tuple(texts), seconds)
         return asked.answer if asked else None
 
     async def answer(
@@ -144,11 +147,11 @@ class AsyncSession(AsyncDatabaseOrSession):
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
         mode = query_mode_from_deprecated_args(mode, together, after, self.see)
-        return (await self._asker.run_query(mode, validate_batch_size(texts), timeout)).answer
+        return (await self._executor.run_query(mode, validate_batch_size(texts), timeout)).answer
 
     def transaction(self, *, speculative: bool = False) -> AsyncTransaction:
         """Create a transaction in this session, for use with `async with`. See `Session.transaction`."""
-        return AsyncTransaction(TransactionExecutor(self._asker, speculative=speculative))
+        return AsyncTransaction(TransactionExecutor(self._executor, speculative=speculative))
 
 
 class AsyncTransaction(AsyncQueryMethods):
@@ -158,23 +161,26 @@ class AsyncTransaction(AsyncQueryMethods):
     exception. Cancelling a running statement rolls back the whole transaction.
     """
 
-    _asker: TransactionExecutor
+    _executor: TransactionExecutor
 
-    def __init__(self, asker: TransactionExecutor) -> None:
-        self._asker = asker
+    def __init__(self, executor: TransactionExecutor) -> None:
+        self._executor = executor
 
     def __repr__(self) -> str:
-        return f"<{'finished ' if self.is_over else ''}transaction on {self._asker.database_name}>"
+        return f"<{'finished ' if self.is_over else ''}transaction on {self._executor.database_name}>"
 
     @property
-    def asker(self) -> TransactionExecutor:
+    def executor(self) -> TransactionExecutor:
         """Internal: the object that runs the queries."""
-        return self._asker
+        return self._executor
+
+    asker = executor
+    """Internal: the former name of `executor`."""
 
     @property
     def is_over(self) -> bool:
         """Whether the transaction has been finished by `commit`, by `rollback` or by the end of its block."""
-        return self._asker.has_ended
+        return self._executor.has_ended
 
     async def __aenter__(self) -> Self:
         return self
@@ -183,7 +189,7 @@ class AsyncTransaction(AsyncQueryMethods):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self.is_over:
-            self._asker.raise_if_failed_after_commit(error)
+            self._executor.raise_if_failed_after_commit(error)
         elif kind is None:
             await self.commit()
         elif issubclass(kind, Exception):
@@ -193,29 +199,29 @@ class AsyncTransaction(AsyncQueryMethods):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs in this transaction. See `Transaction.prepare`."""
-        return AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql))
+        return AsyncStatement(self._executor, build_validated_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several statements atomically in this transaction. See `Transaction.batch`."""
-        return await run_batch(self._asker, statements, timeout)
+        return await run_batch(self._executor, statements, timeout)
 
     async def answer(self, texts: Sequence[Statement], *, mode: Mode, timeout: float | None = None) -> Answer:
         """Internal: run statements in this transaction and return the raw response."""
-        return (await self._asker.run_query(mode, validate_batch_size(texts), timeout)).answer
+        return (await self._executor.run_query(mode, validate_batch_size(texts), timeout)).answer
 
     async def commit(self, *, timeout: float | None = None) -> None:
         """Commit the transaction. See `Transaction.commit`."""
-        await self._asker.commit(timeout)
+        await self._executor.commit(timeout)
 
     async def rollback(self) -> None:
         """Roll back the transaction. See `Transaction.rollback`."""
-        await self._asker.roll_back_and_confirm()
+        await self._executor.roll_back_and_confirm()
 
     def leave(self) -> None:
         """Internal: roll back from a callback on the event loop, where `rollback` cannot be awaited."""
-        self._asker.roll_back()
+        self._executor.roll_back()
 
 
 async def run_transaction(

@@ -7,9 +7,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import overload
 
-from raylite.client.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.client.execution.conversion import Bindable, type_name
 from raylite.client.execution.cursors import AsyncRowStream, open_row_stream, with_server_cursor_enabled
+from raylite.client.execution.executors import PrimaryExecutor, QueryExecutor
 from raylite.client.execution.parameters import (
     Parameters,
     bind_statement,
@@ -39,16 +39,19 @@ from raylite.router.query.write import RevocableWritePermit
 class AsyncStatement:
     """The asyncio version of `Statement`: an immutable SQL statement with its bound values."""
 
-    def __init__(self, asker: QueryExecutor, text: SqlStatement) -> None:
-        self._asker, self._text = asker, text
+    def __init__(self, executor: QueryExecutor, text: SqlStatement) -> None:
+        self._executor, self._text = executor, text
 
     def __repr__(self) -> str:
         return f"<statement {self.sql[:60]!r} with {len(self.params)} parameters>"
 
     @property
-    def asker(self) -> QueryExecutor:
+    def executor(self) -> QueryExecutor:
         """Internal: the object that runs the queries."""
-        return self._asker
+        return self._executor
+
+    asker = executor
+    """Internal: the former name of `executor`."""
 
     @property
     def sql(self) -> str:
@@ -64,7 +67,7 @@ class AsyncStatement:
         """Return a copy of the statement with values bound to its parameters. See `Statement.bind`."""
         sql = RayliteGeneratedSql(self.sql) if self._text.is_own else self._text.sql
         return AsyncStatement(
-            self._asker, build_validated_statement(Mode.RUN, sql, to_sqlite_values(values_))
+            self._executor, build_validated_statement(Mode.RUN, sql, to_sqlite_values(values_))
         )
 
     async def all(self, *, timeout: float | None = None) -> Result:
@@ -83,7 +86,7 @@ class AsyncStatement:
         text = build_executemany_statement(self.sql, rows)
         if not text.rows:
             return empty_result()
-        asked = await self._asker.run_query(Mode.MANY, (text,), timeout)
+        asked = await self._executor.run_query(Mode.MANY, (text,), timeout)
         return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
     @overload
@@ -100,19 +103,19 @@ class AsyncStatement:
 
     async def stream(self, *, timeout: float | None = None) -> AsyncRowStream:
         """Run the statement and return its rows in batches. See `Statement.stream`."""
-        return await open_row_stream(self._asker, self._text, timeout)
+        return await open_row_stream(self._executor, self._text, timeout)
 
     def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> AsyncLiveQuery:
         """Return an iterator over the statement's changing results, for `async for`. See `Statement.watch`."""
-        return AsyncLiveQuery(self._asker, self._text, timeout, idle_timeout)
+        return AsyncLiveQuery(self._executor, self._text, timeout, idle_timeout)
 
     def batched(self) -> AsyncStatement:
         """Internal: return a copy of the statement whose response holds only the first batch of rows."""
-        return AsyncStatement(self._asker, with_server_cursor_enabled(self._text))
+        return AsyncStatement(self._executor, with_server_cursor_enabled(self._text))
 
     def text_for(self, database_id: str) -> SqlStatement:
         """Internal: return the SQL and values to send. Raise `ParameterError` if `database_id` is another database."""
-        if database_id != self._asker.database_id:
+        if database_id != self._executor.database_id:
             raise ParameterError(
                 f"the statement {self.sql[:60]!r} was prepared for another database",
                 "Prepare it on the database that runs the batch.",
@@ -121,29 +124,29 @@ class AsyncStatement:
 
     def read(self, seconds: float) -> TimedQueryResponse | None:
         """Internal: try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
-        return self._asker.try_read_on_calling_thread(Mode.RUN, (self._text,), seconds)
+        return self._executor.try_read_on_calling_thread(Mode.RUN, (self._text,), seconds)
 
     async def ask(
         self, seconds: float | None, permit: RevocableWritePermit | None = None
     ) -> TimedQueryResponse:
         """Internal: run the statement and return the raw response."""
-        return await self._asker.run_query(Mode.RUN, (self._text,), seconds, permit)
+        return await self._executor.run_query(Mode.RUN, (self._text,), seconds, permit)
 
 
 class AsyncQueryMethods:
     """The base class of the objects that run SQL from asyncio code."""
 
-    _asker: QueryExecutor
+    _executor: QueryExecutor
 
     async def execute(self, sql: str, params: Parameters = (), *, timeout: float | None = None) -> Result:
         """Run one statement and return its result. See `Database.execute`."""
-        return await AsyncStatement(self._asker, bind_statement(sql, params)).all(timeout=timeout)
+        return await AsyncStatement(self._executor, bind_statement(sql, params)).all(timeout=timeout)
 
     async def executemany(
         self, sql: str, rows: Iterable[Parameters], *, timeout: float | None = None
     ) -> Result:
         """Run one statement once for each row of values, atomically. See `Database.executemany`."""
-        return await AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql)).run_many(
+        return await AsyncStatement(self._executor, build_validated_statement(Mode.RUN, sql)).run_many(
             rows, timeout=timeout
         )
 
@@ -165,7 +168,7 @@ class AsyncQueryMethods:
         """Return the `k` rows whose vectors are nearest to a vector. See `Database.vector_search`."""
         text = build_search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
         with translate_vector_search_errors(table, column, vector):
-            return await AsyncStatement(self._asker, text).all(timeout=timeout)
+            return await AsyncStatement(self._executor, text).all(timeout=timeout)
 
 
 class AsyncPast(AsyncQueryMethods):
@@ -175,47 +178,50 @@ class AsyncPast(AsyncQueryMethods):
         bookmark: The bookmark of the state that the view shows.
     """
 
-    _asker: PrimaryAsker
+    _executor: PrimaryExecutor
 
-    def __init__(self, asker: PrimaryAsker, bookmark: str) -> None:
-        self._asker, self.bookmark = asker, bookmark
+    def __init__(self, executor: PrimaryExecutor, bookmark: str) -> None:
+        self._executor, self.bookmark = executor, bookmark
 
     def __repr__(self) -> str:
-        return f"<past state of {self._asker.router.name} at {self.bookmark}>"
+        return f"<past state of {self._executor.router.name} at {self.bookmark}>"
 
     @property
-    def asker(self) -> QueryExecutor:
+    def executor(self) -> QueryExecutor:
         """Internal: the object that runs the queries."""
-        return self._asker
+        return self._executor
+
+    asker = executor
+    """Internal: the former name of `executor`."""
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that reads the past state. See `Past.prepare`."""
-        return AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql))
+        return AsyncStatement(self._executor, build_validated_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several read-only statements on the past state. See `Past.batch`."""
-        return await run_batch(self._asker, statements, timeout)
+        return await run_batch(self._executor, statements, timeout)
 
 
 async def run_batch(
-    asker: QueryExecutor,
+    executor: QueryExecutor,
     statements: Iterable[AsyncStatement | str],
     seconds: float | None,
     permit: RevocableWritePermit | None = None,
 ) -> list[Result]:
     """Run the statements in one transaction, and return one result for each."""
     texts = validate_batch_size(
-        [_to_wire_statement(one, asker) for one in validate_statement_iterable(statements)]
+        [_to_wire_statement(one, executor) for one in validate_statement_iterable(statements)]
     )
-    asked = await asker.run_query(Mode.BATCH, texts, seconds, permit)
+    asked = await executor.run_query(Mode.BATCH, texts, seconds, permit)
     return results_from_response(asked.answer, asked.round_trip_ms, asked.attempts)
 
 
-def _to_wire_statement(statement: object, asker: QueryExecutor) -> SqlStatement:
+def _to_wire_statement(statement: object, executor: QueryExecutor) -> SqlStatement:
     if isinstance(statement, AsyncStatement):
-        return statement.text_for(asker.database_id)
+        return statement.text_for(executor.database_id)
     if isinstance(statement, str):
         return build_validated_statement(Mode.RUN, statement)
     raise ParameterError(

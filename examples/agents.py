@@ -4,8 +4,8 @@ Run `python examples/agents.py`. It combines four features:
 
 - An agent follows the questions in every other agent's database with the change feed.
 - It looks for an answer in its own memories with vector search.
-- It writes the answer into the asker's database with `call`, in one round trip.
-- The asker waits for all answers with a live query, and remembers the best one.
+- It writes the answer into the executor's database with `call`, in one round trip.
+- The executor waits for all answers with a live query, and remembers the best one.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def embed(text: str) -> np.ndarray:
 def reply(
     tx: raylite.Transaction, author: str, cursor: str, question: int, answer: str | None, distance: float
 ) -> None:
-    """Count a reply, and keep it if it is the best so far. This runs on the node of the asker's primary.
+    """Count a reply, and keep it if it is the best so far. This runs on the node of the executor's primary.
 
     The author's position in the feed commits with the reply, so each agent replies once even if it restarts.
     """

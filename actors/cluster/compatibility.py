@@ -12,6 +12,7 @@ import inspect
 import pickle
 from collections.abc import Awaitable, Callable
 from functools import cache
+from operator import methodcaller
 from typing import Any, Final
 
 from raylite.protocol.errors import NotAllowed, UnsupportedVersion
@@ -64,9 +65,21 @@ def make_version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
     return run
 
 
+class _OldClientRefused(NotAllowed):
+    """Unpickles as `raylite.NotAllowed`, because raylite 0.1.0 lacks the module that defines the class."""
+
+    def __reduce__(self) -> tuple[Callable[[object], object], tuple[object]]:
+        return methodcaller("NotAllowed", *self.args), (_Package(),)
+
+
+class _Package:
+    def __reduce__(self) -> tuple[Callable[[str], object], tuple[str]]:
+        return importlib.import_module, ("raylite",)
+
+
 def old_client_error() -> NotAllowed:
     """Return the error that rejects a raylite 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
-    return NotAllowed(
+    return _OldClientRefused(
         f"using a cluster of raylite {RELEASE} from {RELEASE_WITHOUT_VERSION_CHECK}",
         f"Install raylite {RELEASE} for this program.",
     )

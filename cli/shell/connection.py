@@ -7,7 +7,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Final, cast
 
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.sync import Database
 from raylite.integrations.dbapi import errors as dbapi_errors
 from raylite.integrations.dbapi.connection import Connection, Cursor
@@ -57,7 +57,7 @@ class ShellConnection:
     def __init__(self, database: Database) -> None:
         self.database = database
         session = database.with_session(ALWAYS_PRIMARY)
-        self._session_query_executor = cast("SessionAsker", session._asker)
+        self._session_query_executor = cast("SessionExecutor", session._executor)
         self._connection = Connection(session, isolation_level=None)
         self.transaction_lost_error: TransactionLost | None = None
         self._transaction_started_at: float | None = None

@@ -8,7 +8,7 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from raylite.client.execution.askers import QueryExecutor
+from raylite.client.execution.executors import QueryExecutor
 from raylite.client.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.client.execution.parameters import resolve_timeout_seconds
 from raylite.client.execution.results import Meta, TimedQueryResponse, results_from_response
@@ -215,9 +215,9 @@ class AsyncRowStream(_RowStreamBase, AsyncioIterator):
 
 
 async def open_row_stream(
-    asker: QueryExecutor, statement: Statement, seconds: float | None
+    executor: QueryExecutor, statement: Statement, seconds: float | None
 ) -> AsyncRowStream:
     """Run a statement and return its rows in batches. `seconds` limits each batch, and None means the default."""
-    batch_seconds = resolve_timeout_seconds(seconds, asker.config.query_seconds, asker.config)
-    asked = await asker.run_query(Mode.RUN, (with_server_cursor_enabled(statement),), seconds)
-    return AsyncRowStream(asker.router, asked, batch_seconds, asyncio.get_running_loop())
+    batch_seconds = resolve_timeout_seconds(seconds, executor.config.query_seconds, executor.config)
+    asked = await executor.run_query(Mode.RUN, (with_server_cursor_enabled(statement),), seconds)
+    return AsyncRowStream(executor.router, asked, batch_seconds, asyncio.get_running_loop())

@@ -8,9 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-import msgspec
-
-from raylite.client.execution.askers import PrimaryAsker
+from raylite.client.execution.executors import PrimaryExecutor
 from raylite.client.execution.parameters import resolve_timeout_seconds
 from raylite.client.execution.results import (
     TimedQueryResponse,
@@ -38,7 +36,7 @@ _ROW_WRITE_KEYWORDS: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE",
 """The first keywords of the SQL statements that update the value of SQLite's `changes()` function."""
 
 
-class SessionAsker:
+class SessionExecutor:
     """Runs a session's queries one at a time, in the order of the calls.
 
     A query holds the session lock until its outcome is known or its deadline has passed, even if its caller was
@@ -48,6 +46,7 @@ class SessionAsker:
         state: What the session has seen. Its bookmark never moves back.
         doubts: The in-doubt writes by idempotency key. The primary resolves them before the next query runs.
         recalls: The session's values of `last_insert_rowid()` and `changes()`. See `Query`.
+        foreign_error: Set once a response had another database's bookmark. Every later query raises it.
         cancelled_query_reply: The reply to the latest query whose caller was cancelled. It shows whether that query
             took effect.
     """
@@ -63,26 +62,14 @@ class SessionAsker:
         only_reads: bool = False,
     ) -> None:
         self.router, self.database_id, self.seconds = router, database_id, seconds
-        self.state, self._dialect, self._only_reads = state, dialect, only_reads
+        self.state, self.dialect, self.only_reads = state, dialect, only_reads
         self.config = router.config
         self.doubts: dict[bytes, Query] = {}
         self.recalls = (0, 0) if dialect is Dialect.RAYLITE else None
         self.cancelled_query_reply: asyncio.Future[QueryReply] | None = None
         self._query_order_lock = SessionLock(router.name)
-        self._foreign: BookmarkError | None = None
+        self.foreign_error: BookmarkError | None = None
         self._bookmark_update_lock = threading.Lock()
-
-    def __reduce__(self) -> tuple[Callable[..., SessionAsker], tuple[object, ...], dict[str, object]]:
-        """Pickle the session, so that a copy in another process sees everything that this session has seen.
-
-        Writes with an unknown outcome are pickled without their SQL. The copy asks the primary for their
-        outcome before its first query. This method reads those writes before it reads the bookmark, so that
-        it misses none: another thread that resolves a write advances the bookmark, and then removes the write.
-        """
-        doubts = {key: msgspec.structs.replace(one, statements=()) for key, one in self.doubts.copy().items()}
-        arguments = (self.router, self.database_id, self.seconds, self.state, self._dialect)
-        rest = {"doubts": doubts, "recalls": self.recalls, "_only_reads": self._only_reads}
-        return SessionAsker, arguments, {**rest, "_foreign": self._foreign}
 
     @property
     def bookmark(self) -> str:
@@ -98,18 +85,18 @@ class SessionAsker:
         Queries of the Cloudflare D1-compatible HTTP API come from remote users, so they never run on the
         calling thread.
         """
-        if self._dialect is not Dialect.RAYLITE or self.doubts or not self._query_order_lock.try_acquire():
+        if self.dialect is not Dialect.RAYLITE or self.doubts or not self._query_order_lock.try_acquire():
             return None
         try:
             state = self.state
             query = Query(
                 self.database_id, mode, statements, state.text, seconds, state.needs_primary,
-                only_reads=self._only_reads, recalls=self.recalls, expect_read=True,
+                only_reads=self.only_reads, recalls=self.recalls, expect_read=True,
             )  # fmt: skip
             reply = self.router.try_read_on_calling_thread(query, state.bookmark, waits=seconds > 0)
             if reply is not None:
                 self.advance_bookmark(reply.answer.bookmark)
-            return None if reply is None or self._foreign else response_or_raise(reply, mode, statements)
+            return None if reply is None or self.foreign_error else response_or_raise(reply, mode, statements)
         finally:
             self._query_order_lock.release()
 
@@ -154,7 +141,7 @@ class SessionAsker:
             state = self.state
             query = build(
                 self.database_id, mode, statements, state.text, left, state.needs_primary,
-                dialect=self._dialect, only_reads=self._only_reads, recalls=self.recalls,
+                dialect=self.dialect, only_reads=self.only_reads, recalls=self.recalls,
             )  # fmt: skip
             request = self.router.create_request(query, permit)
             if (reply := await request.begin()) is not None:
@@ -168,8 +155,8 @@ class SessionAsker:
             reply = await self._wait_for_reply(request)
         else:
             self._query_order_lock.release()
-        if self._foreign is not None and isinstance(reply.answer, Answer):
-            raise self._foreign
+        if self.foreign_error is not None and isinstance(reply.answer, Answer):
+            raise self.foreign_error
         return reply
 
     async def _wait_for_reply(self, request: QueryRequest) -> QueryReply:
@@ -190,8 +177,8 @@ class SessionAsker:
         It has the session's dialect, permissions, and values of `last_insert_rowid()` and `changes()`.
         """
         return Query(
-            self.database_id, Mode.RUN, (statement,), "", seconds, dialect=self._dialect,
-            only_reads=self._only_reads, recalls=self.recalls,
+            self.database_id, Mode.RUN, (statement,), "", seconds, dialect=self.dialect,
+            only_reads=self.only_reads, recalls=self.recalls,
         )  # fmt: skip
 
     def require_bookmark(self, bookmark: str) -> None:
@@ -272,12 +259,12 @@ class SessionAsker:
             with self._bookmark_update_lock:
                 self.state = self.state.advance_bookmark(bookmark)
         except BookmarkError as error:
-            self._foreign = error
+            self.foreign_error = error
 
 
-def new_session_on_same_database(asker: PrimaryAsker, state: SessionState) -> SessionAsker:
+def new_session_on_same_database(executor: PrimaryExecutor, state: SessionState) -> SessionExecutor:
     """Create a session with the same database and default timeout as the given query executor."""
-    return SessionAsker(asker.router, asker.database_id, asker.seconds, state)
+    return SessionExecutor(executor.router, executor.database_id, executor.seconds, state)
 
 
 def last_rowid_and_changes_after_query(

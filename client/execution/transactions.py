@@ -13,7 +13,7 @@ from typing import Final, NoReturn
 from raylite.client.execution.parameters import resolve_timeout_seconds
 from raylite.client.execution.results import TimedQueryResponse, response_or_raise
 from raylite.client.execution.session_lock import SessionLock
-from raylite.client.execution.session_order import SessionAsker, last_rowid_and_changes_after_query
+from raylite.client.execution.session_order import SessionExecutor, last_rowid_and_changes_after_query
 from raylite.protocol import limits
 from raylite.protocol.errors import (
     ConstraintError,
@@ -53,7 +53,7 @@ class TransactionExecutor:
     was_rolled_back_on_conflict = False
     _first_request: QueryRequest | None = None
 
-    def __init__(self, session: SessionAsker, *, speculative: bool = False) -> None:
+    def __init__(self, session: SessionExecutor, *, speculative: bool = False) -> None:
         self._is_speculative = speculative
         self.router, self._default_timeout_seconds, self._session = session.router, session.seconds, session
         self.database_id, self.config = session.database_id, session.config

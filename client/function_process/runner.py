@@ -119,7 +119,7 @@ class FunctionRunner:
 
     def run(self, invoke: RunFunctionRequest) -> FunctionFinishedMessage:
         """Run one function invocation, and return the `FunctionFinishedMessage` with its result or exception."""
-        asker = FunctionQueryExecutor(
+        executor = FunctionQueryExecutor(
             invoke.database_name,
             invoke.database_id,
             invoke.last_rowid_and_changes,
@@ -129,19 +129,26 @@ class FunctionRunner:
         self._print_quota_bytes_left = limits.CALL_OUTPUT_BYTES
         try:
             try:
-                pickled = self._call_function(invoke, asker)
+                pickled = self._call_function(invoke, executor)
             finally:
                 with self._channel_to_primary_lock:  # waits for a query of another thread
-                    asker.has_ended, self._print_quota_bytes_left = True, -1
+                    executor.has_ended, self._print_quota_bytes_left = True, -1
         except _FunctionPickleError as failed:
             reason, advice = failed.args
             failure = reason, _format_traceback(failed.__cause__), advice
             return FunctionFinishedMessage(
-                b"", asker.requested_commit_or_rollback is Mode.COMMIT, asker.last_rowid_and_changes, failure
+                b"",
+                executor.requested_commit_or_rollback is Mode.COMMIT,
+                executor.last_rowid_and_changes,
+                failure,
             )
         except MemoryError:
             return FunctionFinishedMessage(
-                b"", False, asker.last_rowid_and_changes, ("ran out of memory", "", ""), is_out_of_memory=True
+                b"",
+                False,
+                executor.last_rowid_and_changes,
+                ("ran out of memory", "", ""),
+                is_out_of_memory=True,
             )
         except BaseException as error:  # noqa: BLE001 - it belongs to the caller
             failure = (
@@ -151,12 +158,14 @@ class FunctionRunner:
             )
             return FunctionFinishedMessage(
                 _pickle_exception(error),
-                asker.requested_commit_or_rollback is Mode.COMMIT,
-                asker.last_rowid_and_changes,
+                executor.requested_commit_or_rollback is Mode.COMMIT,
+                executor.last_rowid_and_changes,
                 failure,
             )
         return FunctionFinishedMessage(
-            pickled, asker.requested_commit_or_rollback is not Mode.ROLLBACK, asker.last_rowid_and_changes
+            pickled,
+            executor.requested_commit_or_rollback is not Mode.ROLLBACK,
+            executor.last_rowid_and_changes,
         )
 
     def forward_printed_output(self, data: bytes, *, is_stderr: bool) -> None:
@@ -169,11 +178,11 @@ class FunctionRunner:
                 self._print_quota_bytes_left -= len(data)
 
     def _query_primary(
-        self, asker: FunctionQueryExecutor, mode: Mode, statements: tuple[Statement, ...], seconds: float
+        self, executor: FunctionQueryExecutor, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> Answer | Failure:
-        step = FunctionQueryRequest(mode, statements, seconds, asker.last_rowid_and_changes)
+        step = FunctionQueryRequest(mode, statements, seconds, executor.last_rowid_and_changes)
         with self._channel_to_primary_lock:
-            asker.check_transaction_open()
+            executor.check_transaction_open()
             self._channel_to_primary.send(step)
             while isinstance(response := self._channel_to_primary.receive(), RunFunctionRequest):
                 self._next_queued_function_call = response
@@ -181,7 +190,7 @@ class FunctionRunner:
                 self._next_queued_function_call = None
         return response
 
-    def _call_function(self, invoke: RunFunctionRequest, asker: FunctionQueryExecutor) -> bytes:
+    def _call_function(self, invoke: RunFunctionRequest, executor: FunctionQueryExecutor) -> bytes:
         try:
             loaded, arguments = self._load_function(invoke), pickle.loads(invoke.pickled_arguments)
         except MemoryError:
@@ -191,7 +200,7 @@ class FunctionRunner:
                 f"cannot be loaded on the primary's node: {_describe_exception(error)}",
                 _advice_for_error(error),
             ) from error
-        inner = AsyncTransaction(asker)
+        inner = AsyncTransaction(executor)
         if loaded.is_async:
             result = asyncio.run(loaded.function(inner, *arguments))
         else:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import TypeVar
 
-from raylite.client.execution.askers import QueryExecutor
+from raylite.client.execution.executors import QueryExecutor
 from raylite.client.execution.parameters import resolve_timeout_seconds, validate_batch_size
 from raylite.client.execution.results import TimedQueryResponse
 from raylite.client.execution.transactions import TransactionExecutor
@@ -32,11 +32,11 @@ class BlockingHandle:
     `seconds` is the default timeout.
     """
 
-    def __init__(self, asker: QueryExecutor, seconds: float) -> None:
-        self._asker, self._seconds = asker, seconds
+    def __init__(self, executor: QueryExecutor, seconds: float) -> None:
+        self._executor, self._seconds = executor, seconds
 
     def _resolve_timeout(self, timeout: float | None) -> float:
-        return resolve_timeout_seconds(timeout, self._seconds, self._asker.config)
+        return resolve_timeout_seconds(timeout, self._seconds, self._executor.config)
 
     def _run_blocking(
         self,
@@ -53,7 +53,7 @@ class BlockingHandle:
             OutcomeUnknown: There was no transaction, and a write was sent.
         """
         seconds, permit = self._resolve_timeout(timeout), RevocableWritePermit()
-        if isinstance(self._asker, FunctionQueryExecutor):
+        if isinstance(self._executor, FunctionQueryExecutor):
             return run_without_event_loop(ask(seconds, permit))
         try:
             return background.run(
@@ -63,9 +63,9 @@ class BlockingHandle:
             raise error.with_traceback(None) from error.__cause__
         except OutcomeUnknown as error:
             reraise_if_from_signal_handler(error)
-            if isinstance(self._asker, TransactionExecutor):
-                call_soon_in_background(partial(self._asker.abort, error.reason))
-                raise TransactionLost(self._asker.database_name, error.reason) from None
+            if isinstance(self._executor, TransactionExecutor):
+                call_soon_in_background(partial(self._executor.abort, error.reason))
+                raise TransactionLost(self._executor.database_name, error.reason) from None
             if permit.revoke():
                 raise Unreachable(error.database, error.reason) from None
             raise
@@ -73,7 +73,7 @@ class BlockingHandle:
     async def _run_query_async(
         self, mode: Mode, texts: Sequence[SqlStatement], seconds: float, permit: RevocableWritePermit
     ) -> TimedQueryResponse:
-        return await self._asker.run_query(mode, validate_batch_size(texts), seconds, permit)
+        return await self._executor.run_query(mode, validate_batch_size(texts), seconds, permit)
 
 
 def call_soon_in_background(callback: Callable[[], None]) -> None:

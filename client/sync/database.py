@@ -58,7 +58,7 @@ class Database(DatabaseOrSession):
     """
 
     def __init__(self, inner: AsyncDatabase) -> None:
-        super().__init__(inner.asker, inner.seconds)
+        super().__init__(inner.executor, inner.seconds)
         self._inner = inner
         self.name = inner.name
 
@@ -92,7 +92,7 @@ class Database(DatabaseOrSession):
 
         Configuring a short time limit for queries does not shorten this wait.
         """
-        longest = max(self._asker.config.max_query_seconds, DEFAULT_CONFIG.max_query_seconds)
+        longest = max(self._executor.config.max_query_seconds, DEFAULT_CONFIG.max_query_seconds)
         return longest + limits.ACTOR_START_TIMEOUT_SECONDS
 
     def prepare(self, sql: str) -> Statement:
@@ -423,7 +423,9 @@ class Database(DatabaseOrSession):
             db.export("orders.csv", table="orders")
             ```
         """
-        seconds = resolve_timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        seconds = resolve_timeout_seconds(
+            timeout, self._executor.config.max_query_seconds, self._executor.config
+        )
         work = self._inner.export(
             path, kind=kind, tables=tables, schema=schema, data=data, table=table, escape_formulas=escape_formulas,
             progress=progress, timeout=seconds,
@@ -468,7 +470,9 @@ class Database(DatabaseOrSession):
             copy.import_file("shop.sql")
             ```
         """
-        seconds = resolve_timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        seconds = resolve_timeout_seconds(
+            timeout, self._executor.config.max_query_seconds, self._executor.config
+        )
         work = self._inner.import_file(path, name=name, progress=progress, timeout=seconds)
         return background.run(work, seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS)
 
@@ -532,7 +536,7 @@ class Database(DatabaseOrSession):
         self._alter_change_feed(build_retention_change(keep_seconds, keep_bytes), timeout)
 
     def _alter_change_feed(self, alteration: FeedSettingsChange, timeout: float | None) -> None:
-        self._run_blocking(partial(alter_change_feed_settings, self._asker, alteration), timeout)
+        self._run_blocking(partial(alter_change_feed_settings, self._executor, alteration), timeout)
 
     def create_vector_index(
         self,
@@ -658,7 +662,9 @@ class Database(DatabaseOrSession):
             assert db.load("old_orders", "orders.csv").rows == 2
             ```
         """
-        seconds = resolve_timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        seconds = resolve_timeout_seconds(
+            timeout, self._executor.config.max_query_seconds, self._executor.config
+        )
         work = self._inner.load(
             table, source, kind=kind, types=types, encoding=encoding, delimiter=delimiter, decimal=decimal,
             header=header, skip_lines=skip_lines, quotes=quotes, key=key, sheet=sheet, progress=progress,

@@ -18,7 +18,7 @@ class Past(BlockingQueryMethods):
     """
 
     def __init__(self, inner: AsyncPast, seconds: float) -> None:
-        super().__init__(inner.asker, seconds)
+        super().__init__(inner.executor, seconds)
         self._inner = inner
         self.bookmark = inner.bookmark
 

@@ -47,7 +47,7 @@ class BlockingQueryMethods(BlockingHandle):
                 print(customer, qty)
             ```
         """
-        return Statement(AsyncStatement(self._asker, bind_statement(sql, params)), self._seconds).all(
+        return Statement(AsyncStatement(self._executor, bind_statement(sql, params)), self._seconds).all(
             timeout=timeout
         )
 
@@ -63,7 +63,7 @@ class BlockingQueryMethods(BlockingHandle):
             ```
         """
         statement = Statement(
-            AsyncStatement(self._asker, build_validated_statement(Mode.RUN, sql)), self._seconds
+            AsyncStatement(self._executor, build_validated_statement(Mode.RUN, sql)), self._seconds
         )
         return statement.run_many(rows, timeout=timeout)
 
@@ -120,7 +120,7 @@ class BlockingQueryMethods(BlockingHandle):
         """
         text = build_search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
         with translate_vector_search_errors(table, column, vector):
-            return Statement(AsyncStatement(self._asker, text), self._seconds).all(timeout=timeout)
+            return Statement(AsyncStatement(self._executor, text), self._seconds).all(timeout=timeout)
 
     def _run_statement_batch(
         self, statements: Iterable[Statement | str], timeout: float | None
@@ -129,4 +129,4 @@ class BlockingQueryMethods(BlockingHandle):
             one.inner if isinstance(one, Statement) else one
             for one in validate_statement_iterable(statements)
         ]
-        return self._run_blocking(partial(run_batch, self._asker, inner), timeout)
+        return self._run_blocking(partial(run_batch, self._executor, inner), timeout)

@@ -66,7 +66,7 @@ class DatabaseOrSession(BlockingQueryMethods):
             ```
         """
         seconds = self._resolve_timeout(timeout)
-        return Changes(self._asker, after, follow=follow, idle_timeout=idle_timeout, timeout=seconds)
+        return Changes(self._executor, after, follow=follow, idle_timeout=idle_timeout, timeout=seconds)
 
     def snapshot(self, *tables: str, timeout: float | None = None) -> Snapshot:
         """Read the tables of the change feed in one state, together with the cursor of that state.
@@ -91,7 +91,7 @@ class DatabaseOrSession(BlockingQueryMethods):
             ```
         """
         seconds = self._resolve_timeout(timeout)
-        work = take_snapshot(self._asker, validate_table_names(tables), seconds)
+        work = take_snapshot(self._executor, validate_table_names(tables), seconds)
         return Snapshot(
             run_read_only_coroutine(work, 2 * seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS), seconds
         )
@@ -107,7 +107,7 @@ class DatabaseOrSession(BlockingQueryMethods):
         """
         seconds = self._resolve_timeout(timeout)
         return run_read_only_coroutine(
-            read_feed_info(self._asker, seconds), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
+            read_feed_info(self._executor, seconds), seconds + limits.SYNC_CALL_WAIT_PAST_TIMEOUT_SECONDS
         )
 
     @overload
@@ -167,7 +167,7 @@ class DatabaseOrSession(BlockingQueryMethods):
             ```
         """
         call = RemoteFunctionCall(function, args)
-        return call.unpack_result(self._run_blocking(partial(call.send, self._asker), timeout))
+        return call.unpack_result(self._run_blocking(partial(call.send, self._executor), timeout))
 
 
 class Session(DatabaseOrSession):
@@ -183,7 +183,7 @@ class Session(DatabaseOrSession):
     """
 
     def __init__(self, inner: AsyncSession, seconds: float) -> None:
-        super().__init__(inner.asker, seconds)
+        super().__init__(inner.executor, seconds)
         self._inner = inner
 
     def __repr__(self) -> str:

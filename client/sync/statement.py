@@ -35,7 +35,7 @@ class Statement(BlockingHandle):
     """
 
     def __init__(self, inner: AsyncStatement, seconds: float) -> None:
-        super().__init__(inner.asker, seconds)
+        super().__init__(inner.executor, seconds)
         self._inner = inner
 
     def __repr__(self) -> str:
@@ -232,7 +232,7 @@ class Statement(BlockingHandle):
         """
         seconds = self._resolve_timeout(timeout)
         asked = Statement(self._inner.batched(), seconds)._execute(None)
-        return RowStream(self._asker.router, asked, seconds, background.loop)
+        return RowStream(self._executor.router, asked, seconds, background.loop)
 
     def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> LiveQuery:
         """Return an iterator that yields the statement's current result, and then each changed result.
@@ -265,8 +265,8 @@ class Statement(BlockingHandle):
                 db.execute("INSERT INTO orders (customer, qty) VALUES ('linus', 1)")
             ```
         """
-        text = self._inner.text_for(self._asker.database_id)
-        return LiveQuery(self._asker, text, self._resolve_timeout(timeout), idle_timeout)
+        text = self._inner.text_for(self._executor.database_id)
+        return LiveQuery(self._executor, text, self._resolve_timeout(timeout), idle_timeout)
 
     def _execute(self, timeout: float | None) -> TimedQueryResponse:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""

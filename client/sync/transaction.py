@@ -37,7 +37,7 @@ class Transaction(BlockingQueryMethods):
     """
 
     def __init__(self, inner: AsyncTransaction, seconds: float) -> None:
-        super().__init__(inner.asker, seconds)
+        super().__init__(inner.executor, seconds)
         self._async_transaction = inner
 
     def __repr__(self) -> str:
@@ -56,10 +56,10 @@ class Transaction(BlockingQueryMethods):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._async_transaction.is_over:
-            self._async_transaction.asker.raise_if_failed_after_commit(error)
+            self._async_transaction.executor.raise_if_failed_after_commit(error)
         elif kind is None:
             self.commit()
-        elif issubclass(kind, Exception) or not self._async_transaction.asker.rollback_seconds:
+        elif issubclass(kind, Exception) or not self._async_transaction.executor.rollback_seconds:
             self.rollback()
         else:  # Ctrl-C must neither wait for the quorum nor become a retryable error
             call_soon_in_background(self._async_transaction.leave)
@@ -113,7 +113,7 @@ class Transaction(BlockingQueryMethods):
         ):  # called by a finalizer, which can interrupt any code on the loop
             background.loop.call_soon(self._async_transaction.leave)
             return
-        executor = self._async_transaction.asker
+        executor = self._async_transaction.executor
         seconds = executor.rollback_seconds
         try:
             background.run(

@@ -13,7 +13,7 @@ import msgspec
 
 from raylite.client.execution.parameters import build_validated_statement
 from raylite.client.execution.results import response_or_raise
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.execution.transactions import TransactionExecutor
 from raylite.gateway.http.leftover_pragmas import SchemaPragmas
 from raylite.gateway.http.ports import TargetDatabase
@@ -86,7 +86,7 @@ class Executed(NamedTuple):
 NO_ROWS: Final = Executed(build_client_side_result())
 
 
-async def _run_in_session(session: SessionAsker, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
+async def _run_in_session(session: SessionExecutor, mode: Mode, statements: tuple[Statement, ...]) -> Answer:
     # `run_query` could read a replica's file in this process, where no client's SQL may run.
     reply = await session.run_in_session_order(Query, mode, statements, session.seconds, None)
     return response_or_raise(reply).answer
@@ -95,7 +95,7 @@ async def _run_in_session(session: SessionAsker, mode: Mode, statements: tuple[S
 class _PrimaryTransaction:
     """An interactive transaction, which takes the primary's writer with its first statement."""
 
-    def __init__(self, session: SessionAsker, pragmas: PragmaSettings, *, read_only: bool = False) -> None:
+    def __init__(self, session: SessionExecutor, pragmas: PragmaSettings, *, read_only: bool = False) -> None:
         self._executor, self._is_read_only = TransactionExecutor(session), read_only
         self._unsent_pragmas = tuple(map(Statement, pragmas.changed_pragma_sql_by_name.values()))
 
@@ -135,7 +135,7 @@ class _OptimisticReadTransaction:
 
     was_rolled_back_on_conflict = False
 
-    def __init__(self, session: SessionAsker) -> None:
+    def __init__(self, session: SessionExecutor) -> None:
         self._session, self._bookmark = session, ""
 
     def check_deferred_constraints(self) -> None:
@@ -171,7 +171,7 @@ class Stream:
     def __init__(
         self, target: TargetDatabase, constraint: str, schema_pragmas: SchemaPragmas, *, may_write: bool
     ) -> None:
-        self.session = SessionAsker(
+        self.session = SessionExecutor(
             target.router,
             target.database_id,
             target.router.config.query_seconds,

@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.client.execution.results import TimedQueryResponse
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.features.feed.filter import END_OF_FEED_KEYWORD, TableFilter
 from raylite.client.features.feed.reader import Change
 from raylite.client.features.feed.settings import read_feed_info
@@ -157,14 +157,14 @@ class EventStreamRoutes:
         """
         # The D1 dialect hides the feed's tables, and the client sends no SQL here.
         access = access_of(request)
-        asker = await self._open_session(access, session, Dialect.RAYLITE)
+        executor = await self._open_session(access, session, Dialect.RAYLITE)
         position = (
             _encode_feed_position_event
             if is_event_source_request(request.scope)
             else _encode_cursor_as_event_id
         )
         events = _stream_change_feed(
-            access.ticket, asker, last_event_id or after, TableFilter(table or ()), position
+            access.ticket, executor, last_event_id or after, TableFilter(table or ()), position
         )
         return EventStream(access, events, self._is_stopping)
 
@@ -177,19 +177,19 @@ class EventStreamRoutes:
         )
         if len(groups[0].statements) > 1:
             raise InvalidQueryRequest("a live query must be a single statement. Nothing was run.")
-        asker = await self._open_session(access, session, Dialect.D1)
+        executor = await self._open_session(access, session, Dialect.D1)
         digest = b""
         if last_event_id:
             if (parts := _LIVE_QUERY_EVENT_ID_PATTERN.fullmatch(last_event_id)) is None:
                 raise RejectedRequest(
                     400, "Last-Event-ID is not the id of a `result` event. Nothing was run."
                 )
-            asker.require_bookmark(parts[1])
+            executor.require_bookmark(parts[1])
             digest = bytes.fromhex(parts[2])
-        poller = LiveQueryPoller(asker, groups[0].statements[0], asker.seconds, digest)
+        poller = LiveQueryPoller(executor, groups[0].statements[0], executor.seconds, digest)
         return EventStream(access, _stream_live_query(access.ticket, poller, groups), self._is_stopping)
 
-    async def _open_session(self, access: Access, session: str | None, dialect: Dialect) -> SessionAsker:
+    async def _open_session(self, access: Access, session: str | None, dialect: Dialect) -> SessionExecutor:
         """Open a stream's session. If the client may only read, the server runs its SQL in a subprocess."""
         target = await self._database_finder.find_query_target(normalize_database_name_or_id(access.database))
         return open_session(target, session, dialect, may_write=access.may_write)
@@ -214,11 +214,15 @@ async def _encode_live_query_event(
 
 
 async def _stream_change_feed(
-    ticket: Ticket, asker: SessionAsker, after: str, tables: TableFilter, position: Callable[[str], bytes]
+    ticket: Ticket,
+    executor: SessionExecutor,
+    after: str,
+    tables: TableFilter,
+    position: Callable[[str], bytes],
 ) -> EncodedEventGenerator:
     if after == END_OF_FEED_KEYWORD:
-        after = (await read_feed_info(asker)).cursor or ""
-    async with AsyncChanges(asker, after or None, timeout=asker.seconds) as feed:
+        after = (await read_feed_info(executor)).cursor or ""
+    async with AsyncChanges(executor, after or None, timeout=executor.seconds) as feed:
         await feed.start()
         yield position(after) if after else b""
         while True:

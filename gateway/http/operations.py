@@ -119,7 +119,7 @@ class OperationRoutes:
         name = checked_new_database_name(body.name)
         bookmark = str(Bookmark.parse(body.bookmark)) if body.bookmark else None
         fork = await (await self._open(database)).fork(name, bookmark, placement=body.placement)
-        return success_response({"name": name, "uuid": format_database_uuid(fork.asker.database_id)})
+        return success_response({"name": name, "uuid": format_database_uuid(fork.executor.database_id)})
 
     async def verify(self, account: AccountIdParameter, database: DatabaseNameOrIdParameter) -> Response:
         """Compare a database with a copy that is rebuilt from cold storage.

@@ -10,7 +10,7 @@ import msgspec
 
 from raylite.client.execution.cursors import RowBatch
 from raylite.client.execution.results import TimedQueryResponse
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.gateway.http.budget import Ticket
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.gateway.http.requests import StatementGroup
@@ -70,14 +70,16 @@ class HttpRequestDatabaseSession:
 
 def open_session(
     target: TargetDatabase, constraint: str | None, dialect: Dialect, *, may_write: bool
-) -> SessionAsker:
+) -> SessionExecutor:
     """Open the database session in which one HTTP request's queries run, starting from the client's bookmark.
 
     See `HttpRequestDatabaseSession` for the arguments and errors.
     """
     seconds = min(limits.D1_REQUEST_SECONDS, target.router.config.max_query_seconds)
     state = _initial_session_state(constraint)
-    return SessionAsker(target.router, target.database_id, seconds, state, dialect, only_reads=not may_write)
+    return SessionExecutor(
+        target.router, target.database_id, seconds, state, dialect, only_reads=not may_write
+    )
 
 
 def _may_have_or_fail_clause(statement: Statement) -> bool:

@@ -18,7 +18,7 @@ from raylite.actors.sqlite.pragmas import parse_busy_timeout_ms
 from raylite.client.execution.cursors import RowBatch, ServerCursorReader, with_server_cursor_enabled
 from raylite.client.execution.json_encoding import NotJsonEncodable
 from raylite.client.execution.parameters import build_validated_statement
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.sessions import AsyncSession
 from raylite.client.sync import Session, Transaction
 from raylite.integrations.dbapi import errors
@@ -408,7 +408,7 @@ class Connection:
 
     @property
     def _router(self) -> Router:
-        return self._session._asker.router  # pyright: ignore[reportPrivateUsage]
+        return self._session._executor.router  # pyright: ignore[reportPrivateUsage]
 
     def __enter__(self) -> Self:
         self.check_open()
@@ -825,7 +825,7 @@ class Connection:
     def _check_deferred_constraints(self) -> None:
         if (transaction := self._transaction) is not None:
             with errors.translate_to_dbapi_errors():
-                transaction._async_transaction.asker.check_deferred_constraints()  # pyright: ignore[reportPrivateUsage]
+                transaction._async_transaction.executor.check_deferred_constraints()  # pyright: ignore[reportPrivateUsage]
 
     def _take_and_clear_transaction(self) -> Transaction | None:
         transaction, self._transaction = self._transaction, None
@@ -842,13 +842,13 @@ class Connection:
         """
         if bookmark <= max(self.bookmark, self._shared_bookmark.bookmark):
             return
-        own = self._session._asker
+        own = self._session._executor
         with errors.translate_to_dbapi_errors():
             try:
-                asker = SessionAsker(
+                executor = SessionExecutor(
                     own.router, own.database_id, self.timeout, initial_session_state(bookmark)
                 )
-                trial = Session(AsyncSession(asker), self.timeout)
+                trial = Session(AsyncSession(executor), self.timeout)
                 trial.execute("SELECT 1")
                 self._session.see(trial.bookmark)
             except BookmarkError:

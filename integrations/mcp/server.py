@@ -13,7 +13,7 @@ from mcp.types import ToolAnnotations
 
 from raylite.client import api
 from raylite.client.execution.results import Result
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.matching import is_glob_pattern
 from raylite.client.sessions import AsyncSession
 from raylite.client.sync import Database, Session
@@ -61,11 +61,15 @@ class Tools:
 
     def query(self, database: str, sql: str, params: Parameters = None) -> dict[str, Any]:
         """Run one read-only SQLite statement. `params` are bound to `?`. Long results are cut off, so use LIMIT."""
-        asker = self._connect(database).inner.asker
-        reader = SessionAsker(
-            asker.router, asker.database_id, asker.seconds, ALWAYS_PRIMARY_SESSION_STATE, only_reads=True
+        executor = self._connect(database).inner.executor
+        reader = SessionExecutor(
+            executor.router,
+            executor.database_id,
+            executor.seconds,
+            ALWAYS_PRIMARY_SESSION_STATE,
+            only_reads=True,
         )
-        return _format_result(Session(AsyncSession(reader), asker.seconds).execute(sql, params or ()))
+        return _format_result(Session(AsyncSession(reader), executor.seconds).execute(sql, params or ()))
 
     def execute(self, database: str, sql: str, params: Parameters = None) -> dict[str, Any]:
         """Run SQLite statements that may write, all in one transaction. Do not include BEGIN or COMMIT.

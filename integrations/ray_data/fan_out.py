@@ -11,7 +11,7 @@ import msgspec
 
 from raylite.client import api
 from raylite.client.execution.results import response_or_raise
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.matching import (
     count_matching_databases,
     iterate_async_generator_blocking,
@@ -149,8 +149,8 @@ async def _query_database(fan_out: FanOutQuery, entry: DatabaseEntry) -> tuple[s
         primary=True,
         only_reads=True,
     )
-    session = (await api.open_database_from_entry(entry)).with_session(ALWAYS_PRIMARY).asker
-    assert isinstance(session, SessionAsker)
+    session = (await api.open_database_from_entry(entry)).with_session(ALWAYS_PRIMARY).executor
+    assert isinstance(session, SessionExecutor)
 
     async def attempt() -> Rows:
         rows = response_or_raise(await session.router.run_query(query)).answer.results[0]

@@ -82,7 +82,7 @@ def write_dataset(
         )
     reading = TableLoadOptions(types=dict(types or {}))
     handle = connect_in_cluster(database, "`write_dataset`")
-    config = handle.inner.asker.config
+    config = handle.inner.executor.config
     seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
     staging = StagingTable(handle, table, reading)
     try:

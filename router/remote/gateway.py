@@ -68,9 +68,6 @@ class GatewayClient:
         is_direct = parts.hostname in _LOOPBACK_HOSTS or proxy_bypass(parts.netloc)
         self._proxy = None if is_direct else getproxies().get(parts.scheme)
 
-    def __reduce__(self) -> tuple[type[Self], tuple[str]]:
-        return type(self), (self.url,)
-
     def __deepcopy__(self, _memo: object) -> Self:
         return self
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Self, TypeVar, cast
+from typing import TypeVar, cast
 
 import msgspec
 
@@ -195,15 +195,12 @@ class GatewayRouter(Router):
     ) -> None:
         transport = GatewayTransport(gateway, name, database_id)
         super().__init__(name, region, transport, transport, config)
-        self.gateway, self._database_id, self.url = gateway, database_id, str(DatabaseUrl(gateway.url, name))
-
-    def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
-        return type(self), (self.gateway, self.name, self._database_id, self.region, self.config)
+        self.gateway, self.database_id, self.url = gateway, database_id, str(DatabaseUrl(gateway.url, name))
 
     async def look_up(self, *, locate: bool = False) -> x.Opened:
         """Look up the database. Raise `DatabaseNotFound` if another one has its name now."""
         found = await look_up(self.gateway, self.name, locate=locate)
-        if found.database_id != self._database_id:
+        if found.database_id != self.database_id:
             raise DatabaseNotFound(self.name, found.database_id)
         return found
 

@@ -37,17 +37,26 @@ MOVED_MODULES: Final = {
     **_moved("router", "client", "features.live.queries features.usage.report"),
     **_moved("router", "integrations", "serve.task_queue"),
     **_moved("router.admin", "client.system", "draining held_nodes routing_policy"),
-    **_moved(
-        "router.client", "client", "admin by_url catalogue connecting database handle_router in_process"
-    ),
+    **_moved("router.client", "client", "catalogue connecting database in_process"),
     **_moved("router.client", "client", "lifecycle sessions statements usage"),
-    **_moved("router.client", "client.execution", "askers cursors records results session_order"),
+    **_moved("router.client", "client.execution", "cursors records results"),
     **_moved("router.client", "client.system", "draining held_nodes routing_policy"),
     **_moved("router.client.sync", "client.sync", "database past session statement transaction"),
     **_moved("router.dbapi", "integrations.dbapi", "connecting connection errors row seen types uncommitted"),
-    **_moved("router.execution", "client.execution", "askers cursors records results session_order"),
+    **_moved("router.execution", "client.execution", "cursors records results"),
     **_moved("router.features.feed", "client.features.feed", "reader settings snapshot streams"),
     **_moved("router.ray_data", "integrations.ray_data", "query_all read_sql write_dataset"),
+    **dict.fromkeys(
+        (
+            *(
+                f"router.client.{name}"
+                for name in ("admin", "askers", "by_url", "handle_router", "session_order")
+            ),
+            *(f"router.execution.{name}" for name in ("askers", "session_order")),
+            *(f"router.remote.{name}" for name in ("gateway", "transport")),
+        ),
+        "client.old_pickles",
+    ),
     "router.client.feed": "client.features.feed.settings",
     "router.client.feed_reader": "client.features.feed.reader",
     "router.client.feed_snapshot": "client.features.feed.snapshot",

@@ -82,9 +82,9 @@ def test_handles_load_and_work(release, pickles, tmp_path):
         assert asyncio.run(handles["AsyncDatabase"].execute(SELECT)).rows == ROWS
         session = handles["Session"]
         assert session.bookmark
-        assert session._asker.doubts
+        assert session._executor.doubts
         assert session.execute(SELECT).rows == ROWS
-        assert not session._asker.doubts
+        assert not session._executor.doubts
 
 
 def test_every_moved_module_exists():

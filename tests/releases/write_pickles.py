@@ -95,7 +95,7 @@ def handles(shop, bookmark):
     session = shop.with_session()
     session.execute(SELECT)
     lost = Query(shop.inner.asker.database_id, Mode.RUN, (), "", 1.0, key=b"k" * 16, since=session.bookmark)
-    session._asker.doubts[lost.key] = lost
+    session._inner.asker.doubts[lost.key] = lost
     return {
         "Database": shop,
         "AsyncDatabase": shop.inner,

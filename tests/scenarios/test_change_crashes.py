@@ -65,7 +65,7 @@ class Stored(World):
         for line in text.strip().splitlines():
             self.run(Command.parse(line))
 
-    def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:
+    def _carry_out(self, name: str, effects: Sequence[seats.Effect], executor: str = "") -> None:
         """Fsync what a follower stores before its reply is sent."""
         self.committed += [one.position for one in effects if isinstance(one, CommitPositionAdvanced)]
         if name in self.journals:
@@ -75,7 +75,7 @@ class Stored(World):
                 if not isinstance(one, follower.SendReply | follower.ReadChunksAtJournalOffsets)
             ]
             store(self.journals[name], changes)
-        super()._carry_out(name, effects, asker)
+        super()._carry_out(name, effects, executor)
 
 
 def store(journal: Journal, changes: Sequence[object]) -> None:

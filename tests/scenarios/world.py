@@ -139,7 +139,7 @@ class World:
         )
         return core.on_fetch_reply(seats.peer_id(core, sent.about), message, chunks, self.now)
 
-    def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:
+    def _carry_out(self, name: str, effects: Sequence[seats.Effect], executor: str = "") -> None:
         for effect in effects:
             match effect:
                 case follower.SendReply(reply_to=Sent() as to):
@@ -155,7 +155,7 @@ class World:
                     )
                     self._send(name, to.sender, answer, to.about)
                 case replica.ReplyToLeader():
-                    self._send(name, asker, effect.message)
+                    self._send(name, executor, effect.message)
                 case SendPromiseRequest():
                     self._send(name, name_of(effect.member), effect.message)
                 case (

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raylite.client.execution.askers import PrimaryAsker, QueryExecutor
 from raylite.client.execution.conversion import type_name
+from raylite.client.execution.executors import PrimaryExecutor, QueryExecutor
 from raylite.client.execution.parameters import resolve_timeout_seconds
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.client.execution.transactions import find_error_claiming_no_writes
 from raylite.client.features.calls.captures import (
     MAX_CACHED_FUNCTIONS,
@@ -89,15 +89,17 @@ class RemoteFunctionCall:
             raise LimitExceeded(what, size, limits.CALL_BYTES, "bytes", "Pass less data, or `load` it first.")
 
     async def send(
-        self, asker: QueryExecutor, seconds: float | None, permit: RevocableWritePermit | None = None
+        self, executor: QueryExecutor, seconds: float | None, permit: RevocableWritePermit | None = None
     ) -> QueryReply:
         """Send the pickled function and arguments to the primary, which runs the function.
 
         See `QueryExecutor.run_query`.
         """
-        assert isinstance(asker, PrimaryAsker | SessionAsker), "only databases and sessions have `call`"
+        assert isinstance(executor, PrimaryExecutor | SessionExecutor), (
+            "only databases and sessions have `call`"
+        )
         left, statements = (
-            resolve_timeout_seconds(seconds, asker.seconds, asker.config),
+            resolve_timeout_seconds(seconds, executor.seconds, executor.config),
             (Statement(placeholder_sql_for_function_call(self._function_name)),),
         )
         code = self._pickled_function
@@ -108,10 +110,10 @@ class RemoteFunctionCall:
             pickled_arguments=self._pickled_arguments,
             python_version=PYTHON_VERSION,
         )
-        if isinstance(asker, SessionAsker):
-            return await asker.run_in_session_order(build, Mode.RUN, statements, left, permit)
-        return await asker.router.run_query(
-            build(asker.database_id, Mode.RUN, statements, "", left, True), permit
+        if isinstance(executor, SessionExecutor):
+            return await executor.run_in_session_order(build, Mode.RUN, statements, left, permit)
+        return await executor.router.run_query(
+            build(executor.database_id, Mode.RUN, statements, "", left, True), permit
         )
 
     def unpack_result(self, reply: QueryReply) -> Any:

@@ -8,9 +8,9 @@ from typing import Final, Literal, NamedTuple, cast
 
 import msgspec
 
-from raylite.client.execution.askers import QueryExecutor
+from raylite.client.execution.executors import QueryExecutor
 from raylite.client.execution.json_encoding import make_json_encodable
-from raylite.client.execution.session_order import SessionAsker
+from raylite.client.execution.session_order import SessionExecutor
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.protocol import limits
 from raylite.protocol.bookmark import empty_log_bookmark
@@ -108,7 +108,7 @@ class FeedReader:
     """Reads the change feed for one consumer. A failed or cancelled call loses no change, and can be repeated.
 
     Args:
-        asker: Reads at the primary, or in a session.
+        executor: Reads at the primary, or in a session.
         after: The cursor to start from, or None for the oldest change.
         follow: Whether to wait for new changes, or to end with the newest change at the time of the first read.
         seconds: The time limit for each read, or None for the default.
@@ -118,13 +118,13 @@ class FeedReader:
     """
 
     def __init__(
-        self, asker: QueryExecutor, after: str | None, *, follow: bool, seconds: float | None
+        self, executor: QueryExecutor, after: str | None, *, follow: bool, seconds: float | None
     ) -> None:
-        self._query_executor, self._waits_for_new_changes, self._timeout_seconds = asker, follow, seconds
-        self._database_history_id = empty_log_bookmark(asker.database_id).history
+        self._query_executor, self._waits_for_new_changes, self._timeout_seconds = executor, follow, seconds
+        self._database_history_id = empty_log_bookmark(executor.database_id).history
         self._feed_cursor = None if after is None else FeedCursor.parse(after)
         if self._feed_cursor is not None and self._feed_cursor.database_id_hash != self._database_history_id:
-            raise ChangeCursorError(str(after), f"belongs to another database than {asker.router.name!r}")
+            raise ChangeCursorError(str(after), f"belongs to another database than {executor.router.name!r}")
         self._partial_encoded_changes: list[bytes] = []
         self._last_feed_position_to_read = math.inf
         self._is_at_end = False
@@ -164,7 +164,7 @@ class FeedReader:
             rows = [*map(_FeedRow._make, answer.results[1].rows)]
             if cursor is None or not (reason := _invalid_cursor_reason(cursor, rows, oldest)):
                 break
-            if answer.primary or not isinstance(self._query_executor, SessionAsker):
+            if answer.primary or not isinstance(self._query_executor, SessionExecutor):
                 raise ChangeCursorError(str(cursor), reason)
             self._query_executor.require_bookmark(
                 FIRST_PRIMARY
@@ -192,10 +192,10 @@ class FeedReader:
 
         Return whether there was one before the deadline `until`, which is a `boottime()` value.
         """
-        asker = self._query_executor
-        session = asker if isinstance(asker, SessionAsker) else None
+        executor = self._query_executor
+        session = executor if isinstance(executor, SessionExecutor) else None
         bookmark = await wait_for_commit(
-            asker.router, asker.database_id, self._latest_commit_bookmark, max(0.0, until - boottime()),
+            executor.router, executor.database_id, self._latest_commit_bookmark, max(0.0, until - boottime()),
             primary=session is None or session.state.always_primary, retry_seconds=self._timeout_seconds,
         )  # fmt: skip
         if bookmark <= self._latest_commit_bookmark:
@@ -250,22 +250,22 @@ class FeedReader:
 
 
 async def query_change_feed_tables(
-    asker: QueryExecutor, statements: Sequence[Statement], seconds: float | None
+    executor: QueryExecutor, statements: Sequence[Statement], seconds: float | None
 ) -> Answer | None:
     """Run queries on the change feed's tables in one snapshot. Return None if the database has no feed."""
     try:
-        return (await asker.run_query(Mode.BATCH, tuple(statements), seconds)).answer
+        return (await executor.run_query(Mode.BATCH, tuple(statements), seconds)).answer
     except StatementError as error:
         if error.message.startswith(f"no such table: {FEED_TABLE_PREFIX}"):
             return None
         raise
 
 
-def feed_not_enabled_error(asker: QueryExecutor) -> ParameterError:
+def feed_not_enabled_error(executor: QueryExecutor) -> ParameterError:
     """Return the error for a database whose feed was never enabled."""
     return ParameterError(
-        f"database {asker.router.name!r} has no change feed",
-        f"Call `enable_changes(TABLE)`, or run `raylite tail {asker.router.name} --table TABLE --enable`.",
+        f"database {executor.router.name!r} has no change feed",
+        f"Call `enable_changes(TABLE)`, or run `raylite tail {executor.router.name} --table TABLE --enable`.",
     )
 
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from raylite.client.execution.askers import QueryExecutor
 from raylite.client.execution.conversion import type_name
+from raylite.client.execution.executors import QueryExecutor
 from raylite.client.features.feed.snapshot import read_feed_state
 from raylite.protocol import limits
 from raylite.protocol.errors import ParameterError
@@ -37,22 +37,22 @@ class FeedInfo(msgspec.Struct, frozen=True):
     cursor: str | None
 
 
-async def read_feed_info(asker: QueryExecutor, seconds: float | None = None) -> FeedInfo:
+async def read_feed_info(executor: QueryExecutor, seconds: float | None = None) -> FeedInfo:
     """Read the change feed's settings, size and end cursor."""
-    settings, cursor, size = await read_feed_state(asker, seconds) or (FeedSettings(), None, 0)
+    settings, cursor, size = await read_feed_state(executor, seconds) or (FeedSettings(), None, 0)
     tables = tuple(one.name for one in settings.tables)
     return FeedInfo(tables, settings.absent, settings.keep_seconds, settings.keep_bytes, size, cursor)
 
 
 async def alter_change_feed_settings(
-    asker: QueryExecutor,
+    executor: QueryExecutor,
     alteration: FeedSettingsChange,
     seconds: float | None,
     permit: RevocableWritePermit | None = None,
 ) -> None:
     """Change the settings of a database's change feed, by sending an ordinary write to the primary."""
     statement = Statement(ALTER_FEED_SQL, (msgspec.json.encode(alteration).decode(),))
-    await asker.run_query(Mode.RUN, (statement,), seconds, permit)
+    await executor.run_query(Mode.RUN, (statement,), seconds, permit)
 
 
 def validate_table_names(names: Sequence[object]) -> tuple[str, ...]:

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple, cast
 
 import msgspec
 
-from raylite.client.execution.askers import QueryExecutor
 from raylite.client.execution.cursors import AsyncRowStream, RowBatch, open_row_stream
+from raylite.client.execution.executors import QueryExecutor
 from raylite.client.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.client.execution.results import Row
 from raylite.client.features.feed.reader import (
@@ -53,16 +53,16 @@ class FeedState(NamedTuple):
     size_bytes: int
 
 
-async def read_feed_state(asker: QueryExecutor, seconds: float | None) -> FeedState | None:
+async def read_feed_state(executor: QueryExecutor, seconds: float | None) -> FeedState | None:
     """Return the state of the feed, or None if it was never enabled."""
-    answer = await query_change_feed_tables(asker, [Statement(_FEED_STATE_SQL, is_own=True)], seconds)
-    return None if answer is None else _parse_feed_state_row(asker, answer.results[0].rows[0])
+    answer = await query_change_feed_tables(executor, [Statement(_FEED_STATE_SQL, is_own=True)], seconds)
+    return None if answer is None else _parse_feed_state_row(executor, answer.results[0].rows[0])
 
 
-def _parse_feed_state_row(asker: QueryExecutor, row: Sequence[Value]) -> FeedState:
+def _parse_feed_state_row(executor: QueryExecutor, row: Sequence[Value]) -> FeedState:
     position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row)
     cursor = FeedCursor(
-        empty_log_bookmark(asker.database_id).history, position, ALL_CHANGES_CONSUMED, transaction
+        empty_log_bookmark(executor.database_id).history, position, ALL_CHANGES_CONSUMED, transaction
     )
     return FeedState(msgspec.json.decode(settings, type=FeedSettings), str(cursor), size)
 
@@ -153,28 +153,30 @@ class Snapshot(BlockingIterator):
         run_read_only_coroutine(self._async_snapshot.close(), self._timeout_seconds)
 
 
-async def take_snapshot(asker: QueryExecutor, names: Sequence[str], seconds: float | None) -> AsyncSnapshot:
+async def take_snapshot(
+    executor: QueryExecutor, names: Sequence[str], seconds: float | None
+) -> AsyncSnapshot:
     """Open a snapshot of the named tables, or of all tables of the feed. Retry if their schema changes meanwhile."""
-    state = await read_feed_state(asker, seconds)
+    state = await read_feed_state(executor, seconds)
     for _ in range(_MAX_SNAPSHOT_ATTEMPTS):
         if state is None:
-            raise feed_not_enabled_error(asker)
+            raise feed_not_enabled_error(executor)
         tables = _find_feed_tables_by_name(state.settings, names)
         select = Statement(_START_FEED_SNAPSHOT_SQL, is_own=True, tables=tuple(one.name for one in tables))
         try:
-            stream = await open_row_stream(asker, select, seconds)
+            stream = await open_row_stream(executor, select, seconds)
         except StatementError:
-            state = await read_feed_state(asker, seconds)
+            state = await read_feed_state(executor, seconds)
             if state is not None and _find_feed_tables_by_name(state.settings, names) == tables:
                 raise
             continue
         first = await anext(stream)
-        state = _parse_feed_state_row(asker, first[0])
+        state = _parse_feed_state_row(executor, first[0])
         if _find_feed_tables_by_name(state.settings, names) == tables:
             return AsyncSnapshot(stream, tables, state.end_of_feed_cursor, first[1:])
         await stream.close()
     raise Unreachable(
-        f"database {asker.router.name!r}",
+        f"database {executor.router.name!r}",
         "the schema of the tables kept changing while the snapshot started",
         "Try again when the migration has finished.",
     )

@@ -7,7 +7,7 @@ from collections import deque
 from functools import partial
 from typing import NoReturn
 
-from raylite.client.execution.askers import QueryExecutor
+from raylite.client.execution.executors import QueryExecutor
 from raylite.client.execution.iterators import AsyncioIterator, BlockingIterator, NextItemWaiter
 from raylite.client.execution.parameters import resolve_timeout_seconds
 from raylite.client.features.feed.reader import Change, FeedReader
@@ -20,7 +20,7 @@ class _ChangeIteratorBase:
 
     def __init__(
         self,
-        asker: QueryExecutor,
+        executor: QueryExecutor,
         after: str | None = None,
         *,
         follow: bool = True,
@@ -30,9 +30,9 @@ class _ChangeIteratorBase:
         is_number = isinstance(idle_timeout, int | float) and not isinstance(idle_timeout, bool)
         if idle_timeout is not None and not (is_number and idle_timeout >= 0):
             raise ParameterError(f"idle_timeout must be None or a number of seconds, not {idle_timeout!r}")
-        seconds = None if timeout is None else resolve_timeout_seconds(timeout, 0.0, asker.config)
-        self._feed_reader = FeedReader(asker, after, follow=follow, seconds=seconds)
-        self._database_name = asker.router.name
+        seconds = None if timeout is None else resolve_timeout_seconds(timeout, 0.0, executor.config)
+        self._feed_reader = FeedReader(executor, after, follow=follow, seconds=seconds)
+        self._database_name = executor.router.name
         self._idle_timeout_seconds = math.inf if idle_timeout is None else idle_timeout
         self._buffered_changes: deque[Change] = deque()
         self._next_change_waiter = NextItemWaiter(

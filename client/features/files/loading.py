@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from raylite.client.execution.askers import PrimaryAsker, run_internal_select
 from raylite.client.execution.cursors import open_row_stream
+from raylite.client.execution.executors import PrimaryExecutor, run_internal_select
 from raylite.client.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.client.execution.session_order import new_session_on_same_database
 from raylite.client.features.files.importing import Importer
@@ -35,7 +35,7 @@ from raylite.runtime.platform.stop import CancellationToken
 
 
 async def load_table(
-    asker: PrimaryAsker,
+    executor: PrimaryExecutor,
     table: str,
     source: object,
     options: TableLoadOptions,
@@ -47,8 +47,8 @@ async def load_table(
     See `Database.load`.
     """
     require_extra("loading a table", "files", "pyarrow")
-    stop = _cancellation_token_for_timeout(asker, timeout)
-    target = await describe_table(asker, table, stop.seconds_left)
+    stop = _cancellation_token_for_timeout(executor, timeout)
+    target = await describe_table(executor, table, stop.seconds_left)
     encoder, report = RowEncoder(target, options), partial(_report_progress, stop, progress)
     with temporary_folder() as folder:
         upload = folder / "rows"
@@ -57,26 +57,26 @@ async def load_table(
         )
         columns = encoder.column_types()
         imported = await _upload_rows_to_primary(
-            asker, upload, BulkLoadTarget(table, columns), stop, progress
+            executor, upload, BulkLoadTarget(table, columns), stop, progress
         )
     return build_load_result(target, columns, encoder.encoded_row_count, notes, imported)
 
 
 async def load_from_staging_table(
-    asker: PrimaryAsker, staged: BulkLoadTarget, timeout: float | None
+    executor: PrimaryExecutor, staged: BulkLoadTarget, timeout: float | None
 ) -> ImportCommittedReply:
     """Have the primary move the rows of a staging table into the target table. Repeating the call changes nothing."""
     with temporary_folder() as folder:
         return await _upload_rows_to_primary(
-            asker, folder / "rows", staged, _cancellation_token_for_timeout(asker, timeout), None
+            executor, folder / "rows", staged, _cancellation_token_for_timeout(executor, timeout), None
         )
 
 
-async def describe_table(asker: PrimaryAsker, table: str, seconds: float) -> TargetTable:
+async def describe_table(executor: PrimaryExecutor, table: str, seconds: float) -> TargetTable:
     """Query a table's columns, and return them as a `TargetTable`. A table that does not exist has none."""
     check_table_name(table)
-    timeout = min(max(seconds, 0.001), asker.seconds)
-    return TargetTable(table, await run_internal_select(asker, DESCRIBE_COLUMNS_SQL, (table,), timeout))
+    timeout = min(max(seconds, 0.001), executor.seconds)
+    return TargetTable(table, await run_internal_select(executor, DESCRIBE_COLUMNS_SQL, (table,), timeout))
 
 
 def build_load_result(
@@ -98,7 +98,7 @@ def build_load_result(
 
 
 async def export_table(
-    asker: PrimaryAsker,
+    executor: PrimaryExecutor,
     path: Path,
     tables: Sequence[str],
     table_format: Format,
@@ -114,11 +114,11 @@ async def export_table(
         )
     if table_format is Format.PARQUET:
         require_extra("writing Parquet", "files", "pyarrow")
-    stop = _cancellation_token_for_timeout(asker, timeout)
-    target = await describe_table(asker, tables[0], stop.seconds_left)
+    stop = _cancellation_token_for_timeout(executor, timeout)
+    target = await describe_table(executor, tables[0], stop.seconds_left)
     if not target.columns:
         raise ParameterError(f"there is no table {target.table_name!r} to export")
-    session = new_session_on_same_database(asker, initial_session_state(FIRST_PRIMARY))
+    session = new_session_on_same_database(executor, initial_session_state(FIRST_PRIMARY))
     statement = build_validated_statement(
         Mode.RUN, RayliteGeneratedSql(f"SELECT * FROM {quote_identifier(target.table_name)}")
     )
@@ -135,7 +135,7 @@ async def export_table(
 
     with ExitStack() as files:
         output, served_by = await run_transfer_with_restarts(
-            asker.router, asker.database_id, stop, write_rows
+            executor.router, executor.database_id, stop, write_rows
         )
         size = await run_on_thread(output.finish, stop)
     return Exported(str(path), size, session.bookmark, served_by)
@@ -171,19 +171,19 @@ def _encode_source_to_upload_file(
 
 
 async def _upload_rows_to_primary(
-    asker: PrimaryAsker,
+    executor: PrimaryExecutor,
     upload: Path,
     trailer: BulkLoadTarget,
     stop: CancellationToken,
     progress: ProgressCallback | None,
 ) -> ImportCommittedReply:
     await run_on_thread(partial(append_table_metadata_trailer, upload, trailer), stop)
-    importer = Importer(asker.router, asker.database_id, stop, progress or (lambda step: None))
+    importer = Importer(executor.router, executor.database_id, stop, progress or (lambda step: None))
     return await importer.upload_and_apply(upload, TransferFormat.ROWS)
 
 
-def _cancellation_token_for_timeout(asker: PrimaryAsker, timeout: float | None) -> CancellationToken:
-    config = asker.config
+def _cancellation_token_for_timeout(executor: PrimaryExecutor, timeout: float | None) -> CancellationToken:
+    config = executor.config
     return CancellationToken(resolve_timeout_seconds(timeout, config.max_query_seconds, config))
 
 

@@ -14,12 +14,12 @@ from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
-from raylite.client.execution.askers import PrimaryAsker, QueryExecutor
+from raylite.client.execution.executors import PrimaryExecutor, QueryExecutor
 from raylite.client.execution.iterators import AsyncioIterator, BlockingIterator, NextItemWaiter
 from raylite.client.execution.json_encoding import make_json_encodable
 from raylite.client.execution.parameters import resolve_timeout_seconds
 from raylite.client.execution.results import Result, TimedQueryResponse, results_from_response
-from raylite.client.execution.session_order import SessionAsker, new_session_on_same_database
+from raylite.client.execution.session_order import SessionExecutor, new_session_on_same_database
 from raylite.policies.session import ALWAYS_PRIMARY_SESSION_STATE
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, ParameterError
@@ -72,7 +72,7 @@ class LiveQueryPoller:
     """
 
     def __init__(
-        self, session: SessionAsker, statement: Statement, seconds: float, digest: bytes = b""
+        self, session: SessionExecutor, statement: Statement, seconds: float, digest: bytes = b""
     ) -> None:
         self.session, self.last_result_digest = session, digest
         self._timeout_seconds, self._last_seen_bookmark = seconds, ""
@@ -131,11 +131,11 @@ class _LiveQueryBase:
     """The state that `LiveQuery` and `AsyncLiveQuery` share."""
 
     def __init__(
-        self, asker: QueryExecutor, statement: Statement, seconds: float | None, idle_seconds: float | None
+        self, executor: QueryExecutor, statement: Statement, seconds: float | None, idle_seconds: float | None
     ) -> None:
-        session = _session_for_live_query(asker)
+        session = _session_for_live_query(executor)
         self._poller = LiveQueryPoller(
-            session, statement, resolve_timeout_seconds(seconds, session.seconds, asker.config)
+            session, statement, resolve_timeout_seconds(seconds, session.seconds, executor.config)
         )
         self._sql, self._idle_timeout_seconds = statement.sql, _validate_idle_timeout(idle_seconds)
         self._next_result_waiter = NextItemWaiter(
@@ -199,11 +199,11 @@ class AsyncLiveQuery(_LiveQueryBase, AsyncioIterator):
         self._next_result_waiter.close()
 
 
-def _session_for_live_query(asker: QueryExecutor) -> SessionAsker:
-    if isinstance(asker, SessionAsker):
-        return asker
-    if isinstance(asker, PrimaryAsker) and not asker.is_reading_past_state:
-        return new_session_on_same_database(asker, ALWAYS_PRIMARY_SESSION_STATE)
+def _session_for_live_query(executor: QueryExecutor) -> SessionExecutor:
+    if isinstance(executor, SessionExecutor):
+        return executor
+    if isinstance(executor, PrimaryExecutor) and not executor.is_reading_past_state:
+        return new_session_on_same_database(executor, ALWAYS_PRIMARY_SESSION_STATE)
     raise NotAllowed(
         "watching a statement of a transaction or of a past state",
         "Prepare the statement on a database or a session.",

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raylite.client.execution.askers import PrimaryAsker, run_internal_select
+from raylite.client.execution.executors import PrimaryExecutor, run_internal_select
 from raylite.client.execution.parameters import (
     bind_statement,
     build_validated_statement,
@@ -59,14 +59,14 @@ t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
     FROM pragma_table_list(?1) AS t"""
 
 
-async def list_indexes(asker: PrimaryAsker, timeout: float | None) -> list[VectorIndex]:
+async def list_indexes(executor: PrimaryExecutor, timeout: float | None) -> list[VectorIndex]:
     """Return the database's vector indexes. See `Database.vector_indexes`."""
-    [(listed,)] = await run_internal_select(asker, "SELECT raylite_vector_indexes()", (), timeout)
+    [(listed,)] = await run_internal_select(executor, "SELECT raylite_vector_indexes()", (), timeout)
     return msgspec.json.decode(str(listed), type=list[VectorIndex])
 
 
 async def create_index(
-    asker: PrimaryAsker,
+    executor: PrimaryExecutor,
     table: str,
     column: str,
     dimensions: int | None,
@@ -82,7 +82,7 @@ async def create_index(
     from raylite.client.features.vectors import training  # noqa: PLC0415
 
     training.check_vec1_available()
-    vectors = _ColumnIndexManager(asker, table, column, timeout)
+    vectors = _ColumnIndexManager(executor, table, column, timeout)
     await vectors.check_column_is_indexable()
     existing = await vectors.wait_until_index_built()
     if dimensions is None:
@@ -105,10 +105,10 @@ async def create_index(
     return created
 
 
-async def drop_index(asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> bool:
+async def drop_index(executor: PrimaryExecutor, table: str, column: str, timeout: float | None) -> bool:
     """Drop a column's index, and return whether it had one. See `Database.drop_vector_index`."""
     check_table_and_column_names(table, column)
-    vectors = _ColumnIndexManager(asker, table, column, timeout)
+    vectors = _ColumnIndexManager(executor, table, column, timeout)
     if await vectors.find_index() is None:
         return False
     await vectors.build_or_drop_index(VectorIndexRequest(table, column))
@@ -128,13 +128,13 @@ def _check_dimensions(dimensions: object) -> None:
 class _ColumnIndexManager:
     """Runs the queries that manage one column's vector index, under one deadline. Scans use the nearest replica."""
 
-    def __init__(self, asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> None:
-        config = asker.config
+    def __init__(self, executor: PrimaryExecutor, table: str, column: str, timeout: float | None) -> None:
+        config = executor.config
         self._timeout_seconds = resolve_timeout_seconds(timeout, config.max_query_seconds, config)
         self._cancellation_token = CancellationToken(self._timeout_seconds)
         self._primary_query_executor, self._session = (
-            asker,
-            new_session_on_same_database(asker, initial_session_state(FIRST_PRIMARY)),
+            executor,
+            new_session_on_same_database(executor, initial_session_state(FIRST_PRIMARY)),
         )
         self._table, self._column = table, column
         self._quoted_column_name = f"t.{quote_identifier(column)}"

@@ -1,6 +1,7 @@
 """Handles travel by pickle and between event loops, and a session's guarantees travel with it."""
 
 import asyncio
+import io
 import pickle
 
 import cloudpickle
@@ -75,7 +76,7 @@ def test_copy_resolves_an_in_doubt_write_before_it_reads(shop, sent):
     session = shop.with_session()
     session.execute("SELECT 1")
     lost = Query("", Mode.RUN, (Statement("INSERT INTO t VALUES ('private')"),), "", 1.0)
-    session._inner.asker.record_in_doubt_write(
+    session._inner.executor.record_in_doubt_write(
         msgspec.structs.replace(lost, key=b"k" * 16, since=session.bookmark)
     )
     sent.clear()
@@ -122,7 +123,30 @@ def test_copy_uses_the_region_of_the_receiver(shop, monkeypatch):
     copy = pickle.loads(data)
     assert copy.execute("SELECT 1").rows == [(1,)]
     assert (shop.region, copy.region) == ("local", "apac")
-    assert copy._inner.asker.router._transport.region == "apac"
+    assert copy._inner.executor.router._transport.region == "apac"
+
+
+def test_pickle_names_only_the_stable_function(shop):
+    session = shop.with_session()
+    session.execute("SELECT 1")
+    session._inner.executor.record_in_doubt_write(Query("", Mode.RUN, (), "", 1.0, key=b"k" * 16))
+    handles = [
+        shop,
+        session,
+        session.prepare("SELECT ?").bind(b"1"),
+        shop.at(session.bookmark, anywhere=True),
+    ]
+    handles += [one._inner for one in handles]
+    named = set()
+
+    class Recorder(pickle.Unpickler):
+        def find_class(self, module, name):
+            named.add((module, name))
+            return super().find_class(module, name)
+
+    copies = Recorder(io.BytesIO(pickle.dumps(handles))).load()
+    assert named == {("raylite.client.pickles", "load")}
+    assert [(type(one), repr(one)) for one in copies] == [(type(one), repr(one)) for one in handles]
 
 
 def test_pickle_holds_no_secret(shop):
@@ -160,10 +184,10 @@ def test_copy_does_not_reach_a_new_database_with_the_same_name(shop, monkeypatch
 
 
 def test_handle_of_another_system_is_refused(shop, monkeypatch):
-    system = shop._inner.asker.router._system_reference
+    system = shop._inner.executor.router.system
     for data_dir, message in (("", r"raylite\.local\(\)"), ("/data", "uses another system")):
         other = msgspec.structs.replace(system, system_id="other", data_dir=data_dir)
-        monkeypatch.setattr(shop._inner.asker.router, "_system_reference", other)
+        monkeypatch.setattr(shop._inner.executor.router, "system", other)
         with pytest.raises(raylite.NotAllowed, match=message):
             copied(shop).execute("SELECT 1")
 
@@ -188,7 +212,7 @@ def test_asyncio_run_closes_its_connections_after_the_cleanup_of_tasks(shop):
     async def main():
         database, started = await raylite.connect_async("shop"), asyncio.Event()
         await database.execute("SELECT 1")
-        connections.append(await database.asker.router._transport.connection("primary:shop"))
+        connections.append(await database.executor.router._transport.connection("primary:shop"))
         task = asyncio.create_task(worker(database, started))
         await started.wait()
         return task

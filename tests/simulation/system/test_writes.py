@@ -313,13 +313,13 @@ def test_unknown_write_does_not_block_reads_while_followers_are_full() -> None:
 
         with pytest.raises(StorageFull):
             await fill()
-        asker = session._asker  # pyright: ignore[reportPrivateUsage]
+        executor = session._executor  # pyright: ignore[reportPrivateUsage]
         since = session.bookmark
-        asker.record_in_doubt_write(
-            Query(asker.database_id, Mode.RUN, (), "", 1.0, key=b"it never arrived", since=since)
+        executor.record_in_doubt_write(
+            Query(executor.database_id, Mode.RUN, (), "", 1.0, key=b"it never arrived", since=since)
         )
         assert await session.prepare("SELECT 1").raw(timeout=3.0) == [[1]]
-        assert not asker.doubts
+        assert not executor.doubts
         assert await database.prepare("SELECT 1").raw(timeout=3.0) == [[1]]
 
     used(use)

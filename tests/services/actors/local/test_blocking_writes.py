@@ -31,7 +31,7 @@ def db(monkeypatch):
     database = raylite.connect(f"db-{next(names)}", create=True)
     database.exec("CREATE TABLE t (n CHECK (n >= 0))")
     # A new database's route can leave the cache once more, and a query without a route needs the event loop.
-    _, routes = database._asker.router.transport_and_route_directory()
+    _, routes = database._executor.router.transport_and_route_directory()
     route = background.background.run(routes.get_route(database.name))
     monkeypatch.setattr(routes, "cached_route", lambda _: route)
     return database
@@ -132,9 +132,9 @@ def test_session_resolves_an_interrupted_write(db, on_next_receive, is_commit):
     on_next_receive(interrupt_after_response)
     with pytest.raises(KeyboardInterrupt):
         tx.commit() if is_commit else session.execute(INSERT, [1])
-    assert len(session._asker.doubts) == 1
+    assert len(session._executor.doubts) == 1
     assert rows(session) == [1]
-    assert not session._asker.doubts
+    assert not session._executor.doubts
 
 
 def test_interrupt_cancels_a_long_write(db, on_next_receive):

@@ -148,6 +148,15 @@ def test_call_without_a_protocol_does_not_reach_the_service():
     assert actor.service == ["new"]
 
 
+def test_refusal_of_the_first_release_names_no_module_that_it_lacks():
+    pickled = pickle.dumps(compatibility.old_client_error())
+    assert b"raylite." not in pickled
+    assert (type(error := pickle.loads(pickled)), error.args) == (
+        NotAllowed,
+        compatibility.old_client_error().args,
+    )
+
+
 SITES = [FollowerLocation("follower:0", GOOD, "enam"), FollowerLocation("follower:1", OTHER, "weur")]
 
 

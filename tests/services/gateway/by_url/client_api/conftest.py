@@ -25,10 +25,10 @@ def served():
 
         class Finder:
             def __init__(self, region):
-                self.asker = open_directly(region).inner.asker
+                self.executor = open_directly(region).inner.executor
 
             async def find_query_target(self, name):
-                return TargetDatabase(self.asker.router, self.asker.database_id)
+                return TargetDatabase(self.executor.router, self.executor.database_id)
 
         def database(region="weur"):
             if region not in urls:

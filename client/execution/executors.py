@@ -59,20 +59,20 @@ class QueryExecutor(Protocol):
 
 
 async def run_internal_select(
-    asker: QueryExecutor, sql: str, params: tuple[Value, ...], seconds: float | None
+    executor: QueryExecutor, sql: str, params: tuple[Value, ...], seconds: float | None
 ) -> list[tuple[Any, ...]]:
     """Run a SELECT that raylite itself issues, not the application, and return its rows.
 
     If the user has lowered the limits on result size (`result_rows` and `result_bytes`), the lower
     limits do not apply to this query. See `RayliteGeneratedSql`.
     """
-    asked = await asker.run_query(
+    asked = await executor.run_query(
         Mode.RUN, (build_validated_statement(Mode.RUN, RayliteGeneratedSql(sql), params),), seconds
     )
     return asked.answer.results[0].rows
 
 
-class PrimaryAsker:
+class PrimaryExecutor:
     """Runs the queries of a database handle outside a session, concurrently and in no particular order.
 
     If `at` is a bookmark, the queries read the database as it was at that bookmark. They run on the
@@ -82,14 +82,17 @@ class PrimaryAsker:
     def __init__(
         self, router: Router, database_id: str, seconds: float, at: str = "", *, anywhere: bool = False
     ) -> None:
-        self.router, self.database_id, self.seconds, self._at = router, database_id, seconds, at
+        self.router = router
+        self.database_id = database_id
+        self.seconds = seconds
+        self.at = at
         self.config = router.config
-        self._primary = not (at and anywhere)
+        self.needs_primary = not (at and anywhere)
 
     @property
     def is_reading_past_state(self) -> bool:
         """Whether the queries read the database as it was at an earlier bookmark."""
-        return bool(self._at)
+        return bool(self.at)
 
     def try_read_on_calling_thread(
         self, mode: Mode, statements: tuple[Statement, ...], seconds: float
@@ -98,7 +101,7 @@ class PrimaryAsker:
 
         See `QueryExecutor.try_read_on_calling_thread`.
         """
-        if self._at or not seconds:
+        if self.at or not seconds:
             return None
         query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)
         reply = self.router.try_read_on_calling_thread(query, None, waits=True)
@@ -113,6 +116,6 @@ class PrimaryAsker:
     ) -> TimedQueryResponse:
         """Run a query and return its response. If the caller is cancelled, a write may still take effect."""
         given = resolve_timeout_seconds(seconds, self.seconds, self.config)
-        query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
+        query = Query(self.database_id, mode, statements, "", given, self.needs_primary, self.at)
         reply = await self.router.run_query(query, permit)
         return response_or_raise(reply, mode, statements)

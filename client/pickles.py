@@ -1,0 +1,168 @@
+"""The pickle format of handles: calls of `load` with plain values.
+
+Releases must load each other's handles, so `load` keeps its name, and each kind keeps its values. A new value goes at
+the end, with a default. The parts of a handle are kinds too, so that handles that are pickled together share a session.
+"""
+
+from __future__ import annotations
+
+import copyreg
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from raylite.client.database import AsyncDatabase
+from raylite.client.execution.executors import PrimaryExecutor, QueryExecutor
+from raylite.client.execution.session_order import SessionExecutor
+from raylite.client.handle_router import HandleRouter, SystemReference
+from raylite.client.handles import database_on
+from raylite.client.sessions import AsyncSession
+from raylite.client.statements import AsyncPast, AsyncStatement
+from raylite.client.sync import Database, Past, Session, Statement
+from raylite.policies.session import SessionState
+from raylite.protocol import query
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.config import Config
+from raylite.protocol.errors import BookmarkError
+from raylite.router.query.router import Router
+
+if TYPE_CHECKING:
+    from raylite.router.remote.gateway import GatewayClient
+
+T = TypeVar("T")
+
+_LOADERS: Final[dict[str, Callable[..., object]]] = {}
+
+
+def load(kind: str, *values: object) -> object:
+    """Rebuild a handle or one of its parts. Nothing connects before the first use."""
+    if kind not in _LOADERS:
+        register_url_kinds()
+    return _LOADERS[kind](*values)
+
+
+def _register(
+    kind: str, cls: type[T], dump: Callable[[T], tuple[object, ...]], loader: Callable[..., T]
+) -> None:
+    def reduce(value: T) -> tuple[Callable[..., Any], tuple[object, ...]]:
+        return load, (kind, *dump(value))
+
+    _LOADERS[kind] = loader
+    copyreg.pickle(cls, reduce)
+
+
+def register_url_kinds() -> None:
+    """Add the parts of a handle that has a URL. They import the HTTP library, which is slow."""
+    from raylite.router.remote.gateway import GatewayClient  # noqa: PLC0415
+    from raylite.router.remote.transport import GatewayRouter  # noqa: PLC0415
+
+    def load_router(
+        gateway: GatewayClient, name: str, database_id: str, region: str, config: Mapping[str, Any]
+    ) -> GatewayRouter:
+        return GatewayRouter(gateway, name, database_id, region, _load_config(config))
+
+    _register("gateway", GatewayClient, lambda one: (one.url,), GatewayClient)  # never the token
+    _register(
+        "url",
+        GatewayRouter,
+        lambda one: (one.gateway, one.name, one.database_id, one.region, msgspec.structs.asdict(one.config)),
+        load_router,
+    )
+
+
+def _load_config(values: Mapping[str, Any]) -> Config:
+    return Config(**{name: value for name, value in values.items() if name in Config.__struct_fields__})
+
+
+def _dump_router(router: HandleRouter) -> tuple[object, ...]:
+    system = router.system
+    return (
+        router.name,
+        system.system_id,
+        system.data_dir,
+        msgspec.structs.asdict(system.config),
+        system.default_region,
+    )
+
+
+def _load_router(
+    name: str, system_id: str, data_dir: str, config: Mapping[str, Any], region: str
+) -> HandleRouter:
+    return HandleRouter(name, SystemReference(system_id, data_dir, _load_config(config), region))
+
+
+def _load_primary(
+    router: Router, database_id: str, seconds: float, at: str, anywhere: bool
+) -> PrimaryExecutor:
+    return PrimaryExecutor(router, database_id, seconds, at, anywhere=anywhere)
+
+
+def _dump_session(session: SessionExecutor) -> tuple[object, ...]:
+    """Return all that a session has seen. The copy resolves the in-doubt writes before its first query."""
+    # Another thread that resolves a write advances the bookmark, and then removes the write. Read in the other order.
+    doubts = {key: one.since for key, one in session.doubts.copy().items()}
+    state = session.state
+    seen = (state.text, state.needs_primary, state.always_primary)
+    rules = (session.dialect.value, session.only_reads)
+    foreign = session.foreign_error.args if session.foreign_error else ()
+    return session.router, session.database_id, session.seconds, seen, rules, doubts, session.recalls, foreign
+
+
+def _load_session(
+    router: Router,
+    database_id: str,
+    seconds: float,
+    seen: tuple[str, bool, bool],
+    rules: tuple[str, bool],
+    doubts: Mapping[bytes, str],
+    recalls: tuple[int, int] | None,
+    foreign: tuple[str, ...],
+) -> SessionExecutor:
+    bookmark, needs_primary, always_primary = seen
+    dialect, only_reads = rules
+    state = SessionState(
+        Bookmark.parse(bookmark) if bookmark else None, bookmark, needs_primary, always_primary
+    )
+    session = SessionExecutor(
+        router, database_id, seconds, state, query.Dialect(dialect), only_reads=only_reads
+    )
+    for key, since in doubts.items():
+        session.doubts[key] = query.Query(database_id, query.Mode.RUN, (), "", seconds, key=key, since=since)
+    session.recalls = recalls
+    session.foreign_error = BookmarkError(*foreign) if foreign else None
+    return session
+
+
+def _dump_statement(statement: AsyncStatement) -> tuple[object, ...]:
+    text = statement._text
+    return statement.executor, str(text.sql), text.params, text.is_own, text.batch_bytes
+
+
+def _load_statement(
+    executor: QueryExecutor, sql: str, params: tuple[query.Value, ...], is_own: bool, batch_bytes: int
+) -> AsyncStatement:
+    return AsyncStatement(executor, query.Statement(sql, params, is_own=is_own, batch_bytes=batch_bytes))
+
+
+_register("system", HandleRouter, _dump_router, _load_router)
+_register(
+    "primary",
+    PrimaryExecutor,
+    lambda one: (one.router, one.database_id, one.seconds, one.at, not one.needs_primary),
+    _load_primary,
+)
+_register("session", SessionExecutor, _dump_session, _load_session)
+_register(
+    "AsyncDatabase",
+    AsyncDatabase,
+    lambda one: (one.executor.router, one.executor.database_id, one.seconds),
+    database_on,
+)
+_register("AsyncSession", AsyncSession, lambda one: (one.executor,), AsyncSession)
+_register("AsyncStatement", AsyncStatement, _dump_statement, _load_statement)
+_register("AsyncPast", AsyncPast, lambda one: (one.executor, one.bookmark), AsyncPast)
+_register("Database", Database, lambda one: (one._inner,), Database)
+_register("Session", Session, lambda one: (one._inner, one._seconds), Session)
+_register("Statement", Statement, lambda one: (one._inner, one._seconds), Statement)
+_register("Past", Past, lambda one: (one._inner, one._seconds), Past)
