@@ -32,7 +32,7 @@ from benchmarks.peers import ACCOUNTS, TEXT, Once, Peer, running, two_accounts
 from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
 from raylite.client import api
-from raylite.client.admin import open_database_handle
+from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime, client_region
 from raylite.router.background import background
 

@@ -23,8 +23,10 @@ from benchmarks.fork import until_calm
 from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
 from raylite.cli.lifecycle.cluster import descendant_pids
-from raylite.client import api
+from raylite.client.admin.by_registry import RegistryAdmin
+from raylite.client.catalogue import joined_runtime
 from raylite.protocol.config import PLACEMENT_MODE_NAMES
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.status import SystemOverview
 from raylite.router.background import background
 
@@ -52,7 +54,7 @@ async def each(numbers: Sequence[int], at_once: int, work: Callable[[int], Await
 
 async def create(number: int) -> None:
     """A database without replicas, which is asleep."""
-    await api.create_database(name_of(number), replication="disabled")
+    await RegistryAdmin(joined_runtime).send(CreateDatabase(name_of(number), replication="disabled"))
 
 
 async def use(number: int) -> None:

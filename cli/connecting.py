@@ -12,9 +12,11 @@ import click
 
 from raylite.cli.printing import output
 from raylite.client import api
+from raylite.client.catalogue import choose_admin
 from raylite.client.sync import Database
 from raylite.protocol import limits
 from raylite.protocol.errors import DatabaseNotFound, Error
+from raylite.protocol.operations import ListDatabases
 from raylite.router.background import background
 from raylite.router.remote.address import beside, database_name, is_url
 
@@ -69,9 +71,7 @@ def _suggest_similar_name(name: str, target: str) -> str:
 
 
 def _candidate_names(target: str) -> list[str]:
-    if is_url(target):
-        return api.list_databases(beside(target, "*"))[:_MAX_SUGGESTION_CANDIDATES]
-    page = background.run(
-        api.fetch_database_list_page("", "", _MAX_SUGGESTION_CANDIDATES), limits.ACTOR_STATUS_TIMEOUT_SECONDS
-    )
-    return [entry.name for entry in page.entries]
+    admin, _ = choose_admin(beside(target, "*"))
+    listing = admin.send(ListDatabases(limit=_MAX_SUGGESTION_CANDIDATES))
+    page = background.run(listing, None if is_url(target) else limits.ACTOR_STATUS_TIMEOUT_SECONDS)
+    return [one.name for one in page.databases]

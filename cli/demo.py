@@ -28,6 +28,8 @@ from raylite.actors.primary.primary import Primary
 from raylite.cli.printing import progress
 from raylite.cli.printing.progress import show_progress_spinner
 from raylite.client import api
+from raylite.client.admin.by_registry import RegistryAdmin
+from raylite.client.catalogue import joined_runtime
 from raylite.client.database import AsyncDatabase
 from raylite.client.execution.results import Meta
 from raylite.client.monitoring.wording import count_with_noun
@@ -35,6 +37,7 @@ from raylite.client.sessions import AsyncSession
 from raylite.files import dataset
 from raylite.protocol import limits
 from raylite.protocol.errors import DatabaseExists, Error
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.status import ActorStatus, DatabaseFileCheck
 from raylite.router.background import background
 from raylite.runtime.ports.rpc import make_actor_proxy
@@ -181,7 +184,7 @@ async def _create_demo_database() -> str:
     """
     for name in itertools.chain(["demo"], (f"demo-{number}" for number in itertools.count(2))):
         with contextlib.suppress(DatabaseExists):
-            return (await api.create_database(name)).name
+            return (await RegistryAdmin(joined_runtime).send(CreateDatabase(name))).name
     raise AssertionError("numbers do not end")
 
 

@@ -137,7 +137,8 @@ def main() -> None:
 
     Most commands accept --json to print JSON, and --data DIR to use a data directory other than ~/.raylite.
 
-    A command without --url works on the local system, and changes nothing if $RAYLITE_URL names another system.
+    Commands about a database accept --url. The others work on the local system, and change nothing if $RAYLITE_URL
+    names another system.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         escape_unencodable_characters(sys.stdout)

@@ -1,27 +1,24 @@
-"""Lists, creates, finds and deletes databases through the registry."""
+"""Lists, creates, deletes and undeletes databases, by name or by URL."""
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from collections.abc import Iterable
+from typing import Final
 
+from raylite.client.admin.by_registry import RegistryAdmin, ask_registry
+from raylite.client.admin.port import Admin
 from raylite.client.lifecycle import init, system_settings_async
 from raylite.client.process import process
-from raylite.client.runtime import client_region
-from raylite.policies.placement.location import ANYWHERE, LocationRequest
-from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
-from raylite.protocol.config import DEFAULT_CONFIG
-from raylite.protocol.errors import DatabaseNotFound, NoQuorum, ParameterError, Unreachable
+from raylite.client.runtime import Runtime
+from raylite.policies.placement.location import LocationRequest
+from raylite.protocol import operations as ops
+from raylite.protocol.catalogue import DatabaseInfo, PageOfDatabaseEntries
+from raylite.protocol.errors import DatabaseNotFound, ParameterError
 from raylite.protocol.hosting import PlacementMode
+from raylite.protocol.names import checked_database_name
 from raylite.router.background import background
-from raylite.router.remote.address import is_url
-from raylite.runtime.ports.actors import RegistryMethods
-from raylite.runtime.ports.rpc import outcome_unknown_if_unreachable
+from raylite.router.remote.address import DatabaseUrl, is_url
 
-ResultT = TypeVar("ResultT")
 DATABASES_PER_PAGE: Final = 500
 """The number of databases that a client fetches from the registry in one request, and keeps in memory at a time."""
 
@@ -50,66 +47,68 @@ def list_databases(pattern: str = "*", *, token: str | None = None) -> list[str]
         ```
     """
     check_is_string(pattern, "the pattern")
-    if uses_gateway(pattern, token):
-        from raylite.client import by_url  # noqa: PLC0415 - it imports the HTTP library
-
-        return background.run(by_url.list_databases(pattern, token))
-    init()
+    admin, selected = choose_admin(pattern, token)
     return (
-        background.run(_matching_database_names(pattern)) if pattern else []
-    )  # the registry reads "" as "*"
-
-
-async def _matching_database_names(pattern: str) -> list[str]:
-    names: list[str] = []
-    while entries := (
-        await fetch_database_list_page(pattern, names[-1] if names else "", DATABASES_PER_PAGE)
-    ).entries:
-        names += [entry.name for entry in entries]
-    return names
-
-
-async def fetch_database_list_page(
-    pattern: str, after: str, limit: int, offset: int = 0
-) -> PageOfDatabaseEntries:
-    """Fetch from the registry up to `limit` databases whose names match a GLOB pattern.
-
-    Only names that sort after `after` count, and the first `offset` of those are skipped.
-    """
-    await system_settings_async()
-    return await call_registry_with_retries(
-        lambda registry: registry.list_database_page(pattern, after, limit, offset)
+        [one.name for one in background.run(admin.send(ops.ListDatabases(selected))).databases]
+        if pattern
+        else []
     )
 
 
-async def create_database(
+def create_database(
     name: str,
     *,
-    location_hint: str = "",
+    location_hint: str | None = None,
     replication: str = "auto",
     placement: str = "auto",
-    where: LocationRequest = ANYWHERE,
-) -> DatabaseEntry:
-    """Create a database, and return its entry in the registry's catalogue.
+    durability: str | None = None,
+    allowed_regions: Iterable[str] | None = None,
+    jurisdiction: str | None = None,
+    token: str | None = None,
+) -> DatabaseInfo:
+    """Create an empty database. Unlike `connect` with `create=True`, this fails if the name is in use.
+
+    The call blocks. See `connect` for the other arguments.
+
+    Args:
+        name: The database's name or URL.
+        replication: Where read replicas run: `"auto"` in every region that has a node, `"disabled"` nowhere, or in a
+            comma-separated list of regions.
+
+    Returns:
+        The new database, which has no actors until its first query.
 
     Raises:
         DatabaseExists: The name is in use.
-        InvalidName: The name is not valid.
+        InvalidName: The name or a region is invalid.
         OutcomeUnknown: The database may or may not have been created.
+
+    Example:
+        ```python
+        assert raylite.create_database("ledger", replication="disabled").replicas == ()
+        ```
     """
+    check_is_string(replication, "replication")
     mode = PlacementMode.parse(placement)
-    near = client_region(await system_settings_async())
-    with outcome_unknown_if_unreachable(name):
-        return await process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).create(
-            name, location_hint, near, replication, "", None, "", mode.value, where
-        )
+    where = LocationRequest.parse(durability, allowed_regions, jurisdiction)
+    admin, name = _admin_and_name(name, token)
+    operation = ops.CreateDatabase(
+        name,
+        location_hint or "",
+        replication,
+        mode,
+        where.durability,
+        where.allowed_regions,
+        where.jurisdiction,
+    )
+    return background.run(admin.send(operation))
 
 
 def delete_database(name: str, *, missing_ok: bool = False, token: str | None = None) -> None:
     """Delete a database and all of its data. Queries on its existing handles then raise `DatabaseNotFound`.
 
-    With cold storage, the command `raylite undelete` can recover the database until its retention period ends. The
-    call blocks. On an event loop, use `await asyncio.to_thread(raylite.delete_database, name)`.
+    With cold storage, `undelete_database` can recover the database until its retention period ends. The call
+    blocks. On an event loop, use `await asyncio.to_thread(raylite.delete_database, name)`.
 
     Args:
         name: The database's name or URL. It is never read as a pattern.
@@ -128,53 +127,82 @@ def delete_database(name: str, *, missing_ok: bool = False, token: str | None = 
         assert "scratch" not in raylite.list_databases()
         ```
     """
-    check_is_string(name, "the database's name")
     try:
-        if uses_gateway(name, token):
-            from raylite.client import by_url  # noqa: PLC0415 - it imports the HTTP library
-
-            background.run(by_url.delete_database(name, token))
-            return
-        init()
-        with outcome_unknown_if_unreachable(name):
-            background.run(process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).delete(name))
+        admin, name = _admin_and_name(name, token)
+        background.run(admin.send(ops.DeleteDatabase(database=name)))
     except DatabaseNotFound:
         if not missing_ok:
             raise
 
 
-def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
-    """Recover a deleted database, by its name or id, while cold storage still retains it.
+def undelete_database(name: str, new_name: str = "", *, token: str | None = None) -> DatabaseInfo:
+    """Recover a deleted database from cold storage, with the data and limits that it had. The call blocks.
 
-    `new_name` is required if another database now has the name.
+    The database gets a new id, so handles from before the deletion stay invalid. A database that exists is returned
+    unchanged.
+
+    Args:
+        name: The deleted database's name or id, or a URL that ends with either.
+        new_name: The name to give it. It is required if another database now has the former name.
+        token: The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.
+
+    Returns:
+        The recovered database.
 
     Raises:
-        DatabaseNotFound: No such deleted database is retained.
+        DatabaseNotFound: No such database was deleted within the retention period.
         DatabaseExists: The name is in use.
-        NotAllowed: Cold storage is disabled.
+        NotAllowed: Cold storage is off, or has no data of the database.
         OutcomeUnknown: The database may or may not have been recovered.
+
+    Example:
+        ```python
+        raylite.connect("drafts", create=True).exec("CREATE TABLE notes (body TEXT)")
+        raylite.delete_database("drafts")
+        assert raylite.undelete_database("drafts").name == "drafts"
+        ```
     """
-    init()
-    with outcome_unknown_if_unreachable(new_name or name):
-        seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
-        return background.run(process.peers.registry_proxy(seconds).undelete(name, new_name))
+    check_is_string(new_name, "the new name")
+    admin, name = _admin_and_name(name, token)
+    return background.run(
+        admin.send(ops.UndeleteDatabase(new_name and checked_database_name(new_name), database=name))
+    )
 
 
-async def find_database(
-    name: str,
-    *,
-    create: bool,
-    hint: str,
-    near: str,
-    placement: PlacementMode,
-    where: LocationRequest = ANYWHERE,
-) -> DatabaseEntry:
-    """Return a database's catalogue entry. With `create`, create the database if it does not exist."""
-    if create:
-        return await call_registry_with_retries(
-            lambda registry: registry.get_or_create_database(name, hint, near, placement.value, where)
-        )
-    return await call_registry_with_retries(lambda registry: registry.lookup(name))
+def choose_admin(target: str, token: str | None = None) -> tuple[Admin, str]:
+    """Return the `Admin` for a name, a pattern or a URL, and the name or pattern. Without a URL, call `init`."""
+    if not uses_gateway(target, token):
+        init()
+        return RegistryAdmin(joined_runtime), target
+    from raylite.client.admin.by_url import GatewayAdmin  # noqa: PLC0415 - these import the HTTP library
+    from raylite.router.remote.gateway import GatewayClient  # noqa: PLC0415
+
+    base, name = DatabaseUrl.parse(target)
+    return GatewayAdmin(GatewayClient(base, token)), name
+
+
+def _admin_and_name(target: str, token: str | None) -> tuple[Admin, str]:
+    check_is_string(target, "the database's name")
+    if is_url(target):
+        DatabaseUrl.parse_with_name(target)
+    return choose_admin(target, token)
+
+
+async def joined_runtime() -> Runtime:
+    """Return the running event loop's connections to this process's system. Join or start one if necessary."""
+    return await process.runtime_for_running_loop(await system_settings_async())
+
+
+async def fetch_database_list_page(
+    pattern: str, after: str, limit: int, offset: int = 0
+) -> PageOfDatabaseEntries:
+    """Fetch up to `limit` catalogue entries, from which a client in the cluster opens handles without a lookup.
+
+    Only names that match a GLOB pattern and sort after `after` count, and the first `offset` of those are skipped.
+    """
+    return await ask_registry(
+        await joined_runtime(), lambda registry: registry.list_database_page(pattern, after, limit, offset)
+    )
 
 
 def uses_gateway(name: str, token: str | None) -> bool:
@@ -190,23 +218,3 @@ def check_is_string(value: object, what: str) -> None:
     """Raise `ParameterError` if a name or pattern is not a string."""
     if not isinstance(value, str):
         raise ParameterError(f"{what} must be a str, not {type(value).__name__}")
-
-
-async def call_registry_with_retries(ask: Callable[[RegistryMethods], Awaitable[ResultT]]) -> ResultT:
-    """Call the registry actor through `ask`, which must be idempotent, and return the result.
-
-    Retry for a limited time while the registry is unreachable or has no quorum.
-    """
-    config = process.settings.config if process.settings else DEFAULT_CONFIG
-    quorum_seconds = min(config.query_seconds, limits.ACTOR_START_TIMEOUT_SECONDS)
-    began = time.monotonic()
-    deadline = began + limits.ACTOR_START_TIMEOUT_SECONDS
-    while True:
-        left = deadline - time.monotonic()
-        try:
-            return await ask(process.peers.registry_proxy(max(0.1, left)))
-        except (Unreachable, NoQuorum) as error:
-            patience = quorum_seconds if isinstance(error, NoQuorum) else limits.ACTOR_START_TIMEOUT_SECONDS
-            if time.monotonic() >= began + patience:
-                raise
-            await asyncio.sleep(limits.RETRY_DELAY_SECONDS)

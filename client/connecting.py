@@ -6,9 +6,10 @@ import warnings
 from collections.abc import Iterable
 
 from raylite.client import pickles  # noqa: F401 - it defines how handles are pickled
-from raylite.client.admin import open_database_handle
-from raylite.client.catalogue import check_is_string, find_database, uses_gateway
+from raylite.client.admin.by_registry import ask_registry
+from raylite.client.catalogue import check_is_string, uses_gateway
 from raylite.client.database import AsyncDatabase
+from raylite.client.handles import open_database_handle
 from raylite.client.lifecycle import init, system_settings_async
 from raylite.client.process import process
 from raylite.client.regions import check_region_is_known
@@ -130,15 +131,20 @@ async def connect_async(
                 "`region` does not apply to a URL", "Use the URL of a gateway in that region."
             )
         return await by_url.connect(
-            name, token, create=create, location_hint=location_hint, placement=mode, where=where
+            name, token, create=create, location_hint=location_hint or "", placement=mode, where=where
         )
     joined = await system_settings_async()
     here = region or client_region(joined)
     if region:
         await check_region_is_known(joined, region)
     runtime = await process.runtime_for_running_loop(joined)
-    entry = await find_database(
-        name, create=create, hint=location_hint or "", near=here, placement=mode, where=where
+    entry = await ask_registry(
+        runtime,
+        lambda registry: (
+            registry.get_or_create_database(name, location_hint or "", here, mode.value, where)
+            if create
+            else registry.lookup(name)
+        ),
     )
     where.check_is_met(entry.name, entry.allowed_regions, jurisdiction_name(entry, joined))
     database, is_confined = (

@@ -10,11 +10,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from os import PathLike, fspath
 from pathlib import Path
 from types import EllipsisType
-from typing import Protocol, Self, TypeVar
+from typing import Self, TypeVar, cast
 
 import msgspec
 
-from raylite.client.execution.conversion import Bindable
+from raylite.client.admin.port import Admin
 from raylite.client.execution.executors import PrimaryExecutor
 from raylite.client.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.client.execution.results import Result, TimedQueryResponse, results_from_response
@@ -27,9 +27,13 @@ from raylite.client.features.feed.settings import (
 from raylite.client.features.files import loading
 from raylite.client.features.files.exporting import Exporter
 from raylite.client.features.files.importing import Importer
-from raylite.client.features.usage.report import Usage
 from raylite.client.features.vectors import indexes as vector_indexes
-from raylite.client.moments import Moment, parse_bookmark_or_none, parse_past_time_us, parse_period_us
+from raylite.client.moments import (
+    Moment,
+    format_period,
+    parse_bookmark_or_none,
+    parse_past_time_us,
+)
 from raylite.client.sessions import (
     AsyncDatabaseOrSession,
     AsyncSession,
@@ -43,24 +47,22 @@ from raylite.files.tables.options import Loaded, TableLoadOptions
 from raylite.files.transfers import Exported, ImportedFile, ProgressCallback, Step
 from raylite.policies.session import FIRST_UNCONSTRAINED, initial_session_state
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry, Fork
+from raylite.protocol import operations as ops
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.config import check_setting
-from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, check_limit_changes
+from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.errors import OutcomeUnknown, ParameterError, Unavailable
 from raylite.protocol.features.feed import FeedSettingsChange
 from raylite.protocol.features.transfer import ImportCommittedReply, TransferFormat
+from raylite.protocol.features.usage import Usage
 from raylite.protocol.features.vectors import VectorIndex
 from raylite.protocol.hosting import PlacementMode
-from raylite.protocol.names import checked_region_name
 from raylite.protocol.query import Answer, Mode
 from raylite.protocol.query import Statement as SqlStatement
-from raylite.protocol.status import ActorStatus, LocationStatus, Restored, Survival, TimeSpan, Verified
-from raylite.protocol.system import primary_actor_name, replica_actor_name
+from raylite.protocol.status import Restored, TimeSpan, Verified
 from raylite.router.query.router import Router
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.stop import CancellationToken
-
-__all__ = ["AsyncDatabase", "Bindable", "DatabaseInfo"]
 
 T = TypeVar("T")
 
@@ -83,7 +85,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         self,
         router: Router,
         database_id: str,
-        admin: AdminOperations,
+        admin: Admin,
         seconds: float | None = None,
     ) -> None:
         seconds = router.config.query_seconds if seconds is None else seconds
@@ -188,7 +190,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def restore(self, moment: Moment) -> Restored:
         """Restore the database to its state at an earlier bookmark or time. See `Database.restore`."""
-        return await self._admin.restore(await self._resolve_to_bookmark(moment))
+        return await self._send(ops.Restore(await self._resolve_to_bookmark(moment)))
 
     async def fork(
         self, name: str, moment: Moment | None = None, *, placement: str = "auto"
@@ -196,20 +198,25 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Create an independent copy of the database's current or earlier state. See `Database.fork`."""
         mode = PlacementMode.parse(placement)
         bookmark = "" if moment is None else await self._resolve_to_bookmark(moment)
-        return await self._admin.fork(name, bookmark, mode)
+        database_id = (await self._send(ops.Fork(name, bookmark, mode))).uuid.replace("-", "")
+        router, admin = await self._admin.open(name, database_id)
+        return AsyncDatabase(router, database_id, admin)
+
+    async def _send(self, operation: ops.Operation[T]) -> T:
+        return await self._admin.send(
+            msgspec.structs.replace(operation, database=self.name, database_id=self._executor.database_id)
+        )
 
     async def _resolve_to_bookmark(self, moment: Moment) -> str:
-        return parse_bookmark_or_none(moment) or await self._admin.bookmark_at_time(
-            parse_past_time_us(moment)
-        )
+        return parse_bookmark_or_none(moment) or await self._send(ops.GetBookmark(parse_past_time_us(moment)))
 
     async def verify(self) -> Verified:
         """Compare the live database with a copy that is rebuilt from cold storage. See `Database.verify`."""
-        return await self._admin.verify()
+        return await self._send(ops.Verify())
 
     async def span(self) -> TimeSpan:
         """Return the earliest and latest points that are available for time travel. See `Database.span`."""
-        return await self._admin.span()
+        return await self._send(ops.GetSpan())
 
     async def export(
         self,
@@ -351,11 +358,17 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors. See `Database.info`."""
-        return await self._admin.fetch_database_info()
+        return await self._send(ops.GetStatus())
 
     async def set_placement(self, placement: str) -> None:
         """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
-        await self._admin.set_placement(PlacementMode.parse(placement))
+        await self._send(ops.SetPlacement(PlacementMode.parse(placement)))
+
+    async def set_read_replication(self, enabled: bool) -> None:
+        """Turn read replication on or off. See `Database.set_read_replication`."""
+        if not isinstance(enabled, bool):
+            raise ParameterError(f"enabled must be True or False, not {enabled!r}")
+        await self._send(ops.SetReadReplication("auto" if enabled else "disabled"))
 
     async def set_limits(
         self,
@@ -367,22 +380,21 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Limit the database's size, make it read-only, or protect it. See `Database.set_limits`."""
         given = {"max_bytes": max_bytes, "read_only": read_only, "protected": protected}
         changes = {name: value for name, value in given.items() if not isinstance(value, EllipsisType)}
-        check_limit_changes(changes)
-        return await self._admin.set_limits(changes)
+        return await self._send(ops.SetLimits(changes))
 
     async def usage(self, since: Moment | None = None, until: Moment | None = None) -> Usage:
         """Return what the database has used, by hour, region and role. See `Database.usage`."""
-        return await self._admin.usage(*parse_period_us(since, until))
+        return await self._send(ops.GetUsage(*format_period(since, until)))
 
     async def move(self, region: str) -> None:
         """Move the primary, and regional followers, to another region. See `Database.move`."""
-        await self._admin.relocate(checked_region_name(str(region)), "")
+        await self._send(ops.SetLocation(region=str(region)))
         await self._wait_for_move()
 
     async def set_durability(self, durability: str) -> None:
         """Choose `"region"` or `"multi-region"` for the followers. See `Database.set_durability`."""
         check_setting("durability", durability)
-        await self._admin.relocate("", durability)
+        await self._send(ops.SetLocation(durability=cast("ops.Durability", durability)))
         await self._wait_for_move()
 
     async def _wait_for_move(self) -> None:
@@ -402,11 +414,6 @@ class AsyncDatabase(AsyncDatabaseOrSession):
             advanced_at = advanced_at if problem else boottime()
             await asyncio.sleep(limits.PROGRESS_POLL_SECONDS)
         raise OutcomeUnknown(self.name, f"the move has not finished, and raylite keeps trying ({problem})")
-
-
-def admin_operations(database: AsyncDatabase) -> AdminOperations:
-    """Return a handle's administrative operations. Not part of the public API."""
-    return database._admin
 
 
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedQueryResponse:
@@ -446,120 +453,3 @@ async def run_sql_file(
 
 def _ignore_progress(step: Step) -> None:
     """Ignore a progress report."""
-
-
-class DatabaseInfo(msgspec.Struct, frozen=True):
-    """The placement and status of a database, returned by `Database.info`.
-
-    Attributes:
-        name: The database's name.
-        database_id: The database's unique id. A later database with the same name has a different id.
-        region: The region of the primary.
-        replicas: The regions that have a read replica.
-        actors: The status of the primary and then of each replica, as `ActorStatus` objects. An actor that did not
-            respond is omitted. The tuple is empty while the database hibernates.
-        fork: The origin of a fork, or None if the database is not a fork. The origin has the attributes `parent` (the
-            source database's name), `bookmark` and `time_us` (Unix time in microseconds).
-        asleep: Whether the database is hibernating. The next query wakes a hibernating database.
-        placement: The placement that was chosen for this database: `auto`, `dedicated` or `shared`.
-        host: The name of the host that runs the primary. It is `""` if the primary is a dedicated actor, and while the
-            database hibernates.
-        on_demand: The regions in `replicas` whose replica has not started. It starts at the first session read there.
-        durability: `multi-region`, or `region` if the followers run in the primary's region.
-        allowed_regions: The only regions that may store the database. The tuple is empty if any region may.
-        jurisdiction: The jurisdiction that contains the allowed regions and the cold storage, or `""`.
-        survives: What the followers' current nodes can survive, as a `Survival` object.
-        warning: A note that the database's regions have too few nodes, or `""`.
-        moving_to: The target region of an unfinished move or change of durability, or `""`.
-        move_step: What that move is doing.
-        move_problem: Why the last attempt of that move failed, or `""`.
-        limits: The limits that were set with `set_limits`, as a `DatabaseLimits` object.
-    """
-
-    name: str
-    database_id: str
-    region: str
-    replicas: tuple[str, ...]
-    actors: tuple[ActorStatus, ...]
-    fork: Fork | None = None
-    asleep: bool = False
-    placement: str = "auto"
-    host: str = ""
-    on_demand: tuple[str, ...] = ()
-    durability: str = "multi-region"
-    allowed_regions: tuple[str, ...] = ()
-    jurisdiction: str = ""
-    survives: Survival = Survival()
-    warning: str = ""
-    moving_to: str = ""
-    move_step: str = ""
-    move_problem: str = ""
-    limits: DatabaseLimits = DatabaseLimits()
-
-
-def build_database_info(
-    entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = (), where: LocationStatus | None = None
-) -> DatabaseInfo:
-    """Convert a database's catalogue entry to the `DatabaseInfo` that users see.
-
-    This function is not part of the public API.
-    """
-    host_actor = "" if entry.is_hibernating else entry.route.primary.host_actor
-    where = where or LocationStatus()
-    return DatabaseInfo(
-        entry.name, entry.database_id, entry.region, entry.replica_regions, actors, entry.fork_origin,
-        entry.is_hibernating,
-        entry.placement_mode, host_actor, entry.on_demand_regions, entry.durability, entry.allowed_regions,
-        where.jurisdiction, where.survives, where.warning, entry.moving_to, where.move_step, where.move_problem,
-        entry.limits.values,
-    )  # fmt: skip
-
-
-def expected_running_actor_names(info: DatabaseInfo) -> list[str]:
-    """Return the names of the primary and replicas that should be running. Not part of the public API."""
-    started = [replica_actor_name(info.name, one) for one in info.replicas if one not in info.on_demand]
-    return [] if info.asleep else [primary_actor_name(info.name), *started]
-
-
-class AdminOperations(Protocol):
-    """The administrative operations on one database."""
-
-    async def fetch_database_info(self) -> DatabaseInfo:
-        """Return where the database's primary and replicas run, and the status of each that responds."""
-        ...
-
-    async def set_placement(self, mode: PlacementMode) -> None:
-        """Set whether the database should run in dedicated actors or in shared host actors."""
-        ...
-
-    async def set_limits(self, changes: LimitChanges) -> DatabaseLimits:
-        """Change some of the database's limits, and return all of them."""
-        ...
-
-    async def usage(self, since_us: int | None, until_us: int | None) -> Usage:
-        """Return the database's usage between two Unix times in microseconds."""
-        ...
-
-    async def relocate(self, region: str, durability: str) -> None:
-        """Start to move the database to a region, or to change its durability. "" keeps either."""
-        ...
-
-    async def bookmark_at_time(self, time_us: int) -> str:
-        """Return the bookmark of the last write at or before a Unix time in microseconds."""
-        ...
-
-    async def restore(self, bookmark: str) -> Restored:
-        """Restore the database to its state at a bookmark."""
-        ...
-
-    async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
-        """Create a database from the state at a bookmark, or from the current state if the bookmark is empty."""
-        ...
-
-    async def verify(self) -> Verified:
-        """Compare the database with a copy that is rebuilt from cold storage."""
-        ...
-
-    async def span(self) -> TimeSpan:
-        """Return the range of history that is available for time travel."""
-        ...

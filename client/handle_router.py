@@ -13,7 +13,7 @@ import msgspec
 
 from raylite.client.lifecycle import join_system_of_unpickled_handle
 from raylite.client.process import process
-from raylite.client.regions import node_region
+from raylite.client.regions import default_region, node_region
 from raylite.client.runtime import Runtime
 from raylite.protocol.config import Config
 from raylite.protocol.errors import NotAllowed
@@ -94,6 +94,16 @@ class HandleRouter(Router):
         """Replace the object that sends the router's queries and looks up routes, also for requests in progress."""
         self._transport = self._routing_state.transport = ports
         self._route_directory = self._routing_state.route_directory = ports
+
+
+def attached_router(runtime: Runtime, name: str, region: str) -> HandleRouter:
+    """Return a router that uses the connections of `runtime`, for a client in `region`."""
+    settings = runtime.settings
+    data_dir = "" if runtime.is_in_process_system else settings.data_dir
+    system = SystemReference(settings.system_id, data_dir, settings.config, default_region(settings))
+    router = HandleRouter(name, system, region)
+    router.attach_to_runtime(runtime)
+    return router
 
 
 async def client_runtime_for_system(system: SystemReference) -> Runtime:

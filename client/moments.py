@@ -127,6 +127,12 @@ def describe_point_in_time(moment: Moment) -> str:
     return parse_bookmark_or_none(moment) or format_time_us(parse_time_us(moment))
 
 
+def format_period(since: Moment | None, until: Moment | None) -> tuple[str, str]:
+    """Return the ends of a period in ISO 8601 format, with "" for an open end. See `parse_period_us`."""
+    start, end = ("" if one is None else format_time_us(one) for one in parse_period_us(since, until))
+    return start, end
+
+
 def format_time_us(time_us: int) -> str:
     """Return a time in ISO 8601 format, in UTC."""
     return datetime.fromtimestamp(time_us / 1_000_000, UTC).isoformat(timespec="milliseconds")

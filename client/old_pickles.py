@@ -36,7 +36,7 @@ SessionAsker = SessionExecutor
 
 
 def _rebuild(cls: Any, build: Callable[[State], object]) -> None:
-    cls.__setstate__ = lambda self, state: vars(self).update(vars(build(state)))
+    cls.__setstate__ = lambda self, state: self.__dict__.update(vars(build(state)))
 
 
 def _set_session_state(session: SessionExecutor, state: State) -> None:

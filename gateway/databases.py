@@ -5,24 +5,21 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from raylite.client.admin import open_database_handle
+from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.database import AsyncDatabase
+from raylite.client.handles import open_database_handle
 from raylite.client.regions import node_region
 from raylite.client.runtime import Runtime
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.policies.placement.location import (
-    ANYWHERE,
-    LocationRequest,
     check_regions_allowed,
-    jurisdiction_name,
+    describe_entry,
 )
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo
 from raylite.protocol.features.usage import UsageQuery, UsageRows
 from raylite.protocol.system import REGION_OF_UNLABELLED_NODES
 from raylite.router.query.router import Router
-from raylite.runtime.ports.listing import fetch_database_page
-from raylite.runtime.ports.rpc import outcome_unknown_if_unreachable
 
 
 class GatewayDatabaseManager:
@@ -36,6 +33,10 @@ class GatewayDatabaseManager:
         self._client_runtime, self._client_region = runtime, region
         self._transport, self._actors = runtime.transport_for_region(region), runtime.actor_client
         self._routers_by_database_id: OrderedDict[str, Router] = OrderedDict()
+        self.admin = RegistryAdmin(self._get_runtime, region)
+
+    async def _get_runtime(self) -> Runtime:
+        return self._client_runtime
 
     # Databases
 
@@ -87,18 +88,9 @@ class GatewayDatabaseManager:
 
     # Management
 
-    async def create(
-        self, name: str, location_hint: str, replication: str, where: LocationRequest = ANYWHERE
-    ) -> DatabaseEntry:
-        """Create a database. See `DatabaseManager.create`."""
-        with outcome_unknown_if_unreachable(name):
-            return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).create(
-                name, location_hint, self._client_region, replication, "", None, "", "auto", where
-            )
-
-    def jurisdiction_of(self, entry: DatabaseEntry) -> str:
-        """Return the name of a database's jurisdiction, or ""."""
-        return jurisdiction_name(entry, self._client_runtime.settings)
+    def describe(self, entry: DatabaseEntry) -> DatabaseInfo:
+        """Return what the catalogue alone says about a database."""
+        return describe_entry(entry, self._client_runtime.settings)
 
     def check_may_spool(self, entry: DatabaseEntry) -> None:
         """Raise `NotAllowed` if this gateway's disk may not hold the database's data."""
@@ -108,10 +100,6 @@ class GatewayDatabaseManager:
             advice = "Imports and exports use the gateway's disk, so use a gateway there."
             check_regions_allowed(entry.name, (region,), entry.allowed_regions, advice)
 
-    async def list_page(self, pattern: str, offset: int, limit: int) -> PageOfDatabaseEntries:
-        """Return one page of the list of databases. See `DatabaseManager.list_page`."""
-        return await fetch_database_page(self._actors.call, pattern, offset=offset, limit=limit)
-
     async def lookup(self, name: str) -> DatabaseEntry:
         """Return a database's catalogue entry. See `DatabaseManager.lookup`."""
         return await self._actors.registry_proxy().lookup(name)
@@ -120,28 +108,6 @@ class GatewayDatabaseManager:
         """Return a handle for a database. See `DatabaseManager.open`."""
         return open_database_handle(self._client_runtime, await self.lookup(name), self._client_region)
 
-    async def set_read_replication(self, name: str, replication: str) -> DatabaseEntry:
-        """Change a database's read replication. See `DatabaseManager.set_read_replication`."""
-        known = await self.lookup(name)
-        with outcome_unknown_if_unreachable(known.name):
-            return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).replicate(
-                known.name, replication, known.database_id
-            )
-
     async def read_usage(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
         """Return the rows of each query of the databases' usage."""
         return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).read_usage(queries)
-
-    async def delete(self, name: str) -> None:
-        """Delete a database. See `DatabaseManager.delete`."""
-        known = await self.lookup(name)
-        with outcome_unknown_if_unreachable(known.name):
-            await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).delete(
-                known.name, known.database_id
-            )
-
-    async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
-        """Recover a deleted database. See `DatabaseManager.undelete`."""
-        seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
-        with outcome_unknown_if_unreachable(new_name or name):
-            return await self._actors.registry_proxy(seconds).undelete(name, new_name)

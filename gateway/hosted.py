@@ -24,7 +24,7 @@ from raylite.client.runtime import Runtime, client_region
 from raylite.gateway.databases import GatewayDatabaseManager
 from raylite.gateway.embedded import LazyApplication
 from raylite.gateway.hrana.routes import HranaRoutes
-from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.application import application
 from raylite.gateway.http.envelope import success_response
 from raylite.gateway.http.gate import AdmissionMiddleware
@@ -87,7 +87,7 @@ async def hosted(
             )
 
         async def metrics(request: Request) -> Response:
-            if not await Access(request, authorizer, "").permits(Operation.METRICS):
+            if not await Access(request, authorizer, "").permits(Rules.METRICS):
                 return PlainTextResponse(
                     "/metrics requires a token with read access to all databases.\n", 401
                 )

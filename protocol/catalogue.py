@@ -8,10 +8,10 @@ from typing import Final
 
 import msgspec
 
-from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
+from raylite.protocol.database_limits import NO_LIMITS, DatabaseLimits, VersionedLimits
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
-from raylite.protocol.status import ActorHealth
+from raylite.protocol.status import ActorHealth, ActorStatus, LocationStatus, Survival
 from raylite.protocol.system import primary_actor_name, replica_actor_name
 
 
@@ -194,3 +194,94 @@ class RoutingTable(msgspec.Struct, frozen=True):
     sender_process_id: str = ""
     base_version: int = 0
     removed_databases: tuple[str, ...] = ()
+
+
+class DatabaseInfo(msgspec.Struct, frozen=True):
+    """The placement and status of a database, returned by `Database.info`.
+
+    Attributes:
+        name: The database's name.
+        database_id: The database's unique id. A later database with the same name has a different id.
+        region: The region of the primary.
+        replicas: The regions that have a read replica.
+        actors: The status of the primary and then of each replica, as `ActorStatus` objects. An actor that did not
+            respond is omitted. The tuple is empty while the database hibernates.
+        fork: The origin of a fork, or None if the database is not a fork. The origin has the attributes `parent` (the
+            source database's name), `bookmark` and `time_us` (Unix time in microseconds).
+        asleep: Whether the database is hibernating. The next query wakes a hibernating database.
+        placement: The placement that was chosen for this database: `auto`, `dedicated` or `shared`.
+        host: The name of the host that runs the primary. It is `""` if the primary is a dedicated actor, and while the
+            database hibernates.
+        on_demand: The regions in `replicas` whose replica has not started. It starts at the first session read there.
+        durability: `multi-region`, or `region` if the followers run in the primary's region.
+        allowed_regions: The only regions that may store the database. The tuple is empty if any region may.
+        jurisdiction: The jurisdiction that contains the allowed regions and the cold storage, or `""`.
+        survives: What the followers' current nodes can survive, as a `Survival` object.
+        warning: A note that the database's regions have too few nodes, or `""`.
+        moving_to: The target region of an unfinished move or change of durability, or `""`.
+        move_step: What that move is doing.
+        move_problem: Why the last attempt of that move failed, or `""`.
+        limits: The limits that were set with `set_limits`, as a `DatabaseLimits` object.
+        replication: `auto`, `disabled`, or the comma-separated regions that were chosen for the replicas.
+        created_us: The time of creation, as Unix time in microseconds.
+    """
+
+    name: str
+    database_id: str
+    region: str
+    replicas: tuple[str, ...]
+    actors: tuple[ActorStatus, ...]
+    fork: Fork | None = None
+    asleep: bool = False
+    placement: str = "auto"
+    host: str = ""
+    on_demand: tuple[str, ...] = ()
+    durability: str = "multi-region"
+    allowed_regions: tuple[str, ...] = ()
+    jurisdiction: str = ""
+    survives: Survival = Survival()
+    warning: str = ""
+    moving_to: str = ""
+    move_step: str = ""
+    move_problem: str = ""
+    limits: DatabaseLimits = DatabaseLimits()
+    replication: str = "auto"
+    created_us: int = 0
+
+
+class DatabasePage(msgspec.Struct, frozen=True):
+    """Some databases in the order of their names. `total` counts the matches on all pages."""
+
+    databases: tuple[DatabaseInfo, ...]
+    total: int
+
+
+def describe_database(
+    entry: DatabaseEntry, where: LocationStatus, actors: tuple[ActorStatus, ...] = ()
+) -> DatabaseInfo:
+    """Return what users see of a database."""
+    return DatabaseInfo(
+        entry.name,
+        entry.database_id,
+        entry.region,
+        entry.replica_regions,
+        actors,
+        fork=entry.fork_origin,
+        asleep=entry.is_hibernating,
+        placement=entry.placement_mode,
+        host="" if entry.is_hibernating else entry.primary_host_actor,
+        on_demand=entry.on_demand_regions,
+        durability=entry.durability,
+        allowed_regions=entry.allowed_regions,
+        moving_to=entry.moving_to,
+        limits=entry.limits.values,
+        replication=entry.replication,
+        created_us=entry.created_at_unix_us,
+        **msgspec.structs.asdict(where),
+    )
+
+
+def expected_running_actor_names(info: DatabaseInfo) -> list[str]:
+    """Return the names of the primary and replicas that should be running."""
+    started = [replica_actor_name(info.name, one) for one in info.replicas if one not in info.on_demand]
+    return [] if info.asleep else [primary_actor_name(info.name), *started]

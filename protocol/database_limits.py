@@ -1,4 +1,7 @@
-"""The limits that an operator sets for one database."""
+"""The settings of one database: one record, which the catalogue stores and the registry delivers to the primary.
+
+The HTTP body, the type checks and the stored form follow from the record's fields.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ MIN_MAX_BYTES: Final = 4096
 _SQLITE_READONLY: Final = 8
 _SQLITE_FULL: Final = 13
 
-LimitChanges = Mapping[str, int | bool | None]
+LimitChanges = Mapping[str, object]
 """New values for some fields of `DatabaseLimits`."""
 
 
@@ -41,25 +44,27 @@ class VersionedLimits(msgspec.Struct, frozen=True):
 
     def changed(self, changes: LimitChanges) -> VersionedLimits:
         """Return the next version. Raises `ParameterError` for an invalid value."""
-        check_limit_changes(changes)
-        values = msgspec.convert({**msgspec.structs.asdict(self.values), **changes}, DatabaseLimits)
-        return VersionedLimits(self.version + 1, values)
+        return VersionedLimits(self.version + 1, change_limits(self.values, changes))
 
 
 NO_LIMITS: Final = VersionedLimits()
 
 
-def check_limit_changes(changes: LimitChanges) -> None:
-    """Raise `ParameterError` for an invalid value."""
+def change_limits(current: DatabaseLimits, changes: LimitChanges) -> DatabaseLimits:
+    """Return a record with some new values. Raise `ParameterError` for an invalid one."""
     size = changes.get("max_bytes")
     if size is not None and not (type(size) is int and MIN_MAX_BYTES <= size <= limits.DATABASE_BYTES):
         raise ParameterError(
             f"{size!r} is not a valid size limit",
             f"Use a whole number of bytes from {MIN_MAX_BYTES:,} to {limits.DATABASE_BYTES:,}.",
         )
-    for name in ("read_only", "protected"):
-        if type(value := changes.get(name, False)) is not bool:
-            raise ParameterError(f"{name} must be True or False, not {value!r}")
+    for field in msgspec.structs.fields(DatabaseLimits):
+        try:
+            msgspec.convert(changes.get(field.name, field.default), field.type)
+        except msgspec.ValidationError as error:
+            wanted = "True or False" if field.type is bool else f"valid ({error})"
+            raise ParameterError(f"{field.name} must be {wanted}, not {changes[field.name]!r}") from None
+    return msgspec.structs.replace(current, **changes)
 
 
 def check_not_protected(name: str, current: VersionedLimits, action: str) -> None:

@@ -7,6 +7,8 @@ Database names that begin with `_`, such as `_registry`, are reserved for raylit
 from __future__ import annotations
 
 import re
+from itertools import pairwise
+from typing import Final
 
 from raylite.protocol.errors import InvalidName
 from raylite.protocol.errors.name_rules import violated_name_rule
@@ -35,3 +37,11 @@ def checked_region_name(text: str) -> str:
         )
         raise InvalidName(text, rule)
     return text
+
+
+_UUID_GROUP_OFFSETS: Final = (0, 8, 12, 16, 20, 32)
+
+
+def format_database_uuid(database_id: str) -> str:
+    """Format a database id as a UUID, as Cloudflare's routes show it."""
+    return "-".join(database_id[begin:end] for begin, end in pairwise(_UUID_GROUP_OFFSETS))

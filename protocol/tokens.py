@@ -10,7 +10,7 @@ import enum
 import hashlib
 import hmac
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -100,3 +100,19 @@ def checked_token_name(text: str) -> str:
             "Use 1 to 64 letters, digits, '_', '.', '@' or '-', and start with a letter or digit.",
         )
     return text
+
+
+class Rule(NamedTuple):
+    """The access that a request to a gateway needs.
+
+    Attributes:
+        what: The operation, for error messages.
+        on_database: The scopes of which the client needs one for the request's database, the widest first.
+        on_all: The scope that the client needs for all databases.
+        audit: The operation's name in the audit log, or "" if it is not audited.
+    """
+
+    what: str
+    on_database: tuple[Scope, ...] = ()
+    on_all: Scope | None = None
+    audit: str = ""

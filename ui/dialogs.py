@@ -10,9 +10,10 @@ from collections.abc import Callable, Sequence
 
 from nicegui import ui
 
+from raylite.client import api
 from raylite.protocol.errors import Error
+from raylite.protocol.names import checked_database_name
 from raylite.protocol.query import Value
-from raylite.ui.administration import create_database
 from raylite.ui.parts import INPUT_FIELD_STYLE_PROPS, add_heading, show_error_messages
 from raylite.ui.table_sql import Table
 from raylite.ui.values import CELL_INPUT_HINT, parse_cell_input
@@ -68,8 +69,10 @@ async def ask_for_database_and_create(regions: Sequence[str]) -> str:
     """Ask the user for the settings of a new database, and create it. Return its name, or "" on cancel."""
 
     def create() -> str:
-        return create_database(
-            (name.value or "").strip(), region.value, replicated=bool(replicated.value)
+        return api.create_database(
+            checked_database_name((name.value or "").strip()),  # and so not a URL
+            location_hint=region.value,
+            replication="auto" if replicated.value else "disabled",
         ).name
 
     with ui.dialog().props("no-backdrop-dismiss") as dialog, ui.card().classes("w-96 gap-3 flex-nowrap"):

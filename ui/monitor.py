@@ -12,6 +12,9 @@ from typing import Final
 
 import msgspec
 
+from raylite.client.admin.by_registry import RegistryAdmin
+from raylite.client.admin.port import Admin
+from raylite.client.catalogue import joined_runtime
 from raylite.client.monitoring.load import (
     ActorQueryRates,
     DatabaseQueryLoad,
@@ -20,9 +23,11 @@ from raylite.client.monitoring.load import (
 )
 from raylite.client.monitoring.system import SystemStatus
 from raylite.client.monitoring.wording import describe_primary_placement, describe_unresponsive_actor
-from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.errors import Error
 from raylite.protocol.hosting import is_primary_or_replica
+from raylite.protocol.operations import ListDatabases
 from raylite.protocol.patterns import glob_for_names_containing
 from raylite.protocol.status import ActorStatus, with_zero_lag_if_caught_up
 from raylite.protocol.system import database_of_actor
@@ -67,7 +72,7 @@ class SystemMonitor:
     def __init__(
         self,
         fetch_status: Callable[[Sequence[str]], SystemStatus],
-        page: Callable[[str, int, str], PageOfDatabaseEntries],
+        admin: Admin | None = None,
         every: float = 2.0,
     ) -> None:
         self.status = SystemStatus((), (), 0)
@@ -75,7 +80,9 @@ class SystemMonitor:
         self.polled_databases: tuple[str, ...] = ()
         self.poll_error = ""
         self.query_load_history: deque[QueryLoadSample] = deque(maxlen=MAX_LOAD_SAMPLES)
-        self._fetch_status, self._fetch_database_page, self._poll_interval_seconds = fetch_status, page, every
+        self._fetch_status = fetch_status
+        self._admin = admin or RegistryAdmin(joined_runtime)
+        self._poll_interval_seconds = every
         self._last_successful_poll_at, self._successful_poll_count = 0.0, 0
 
     async def run(self) -> None:
@@ -113,13 +120,11 @@ class SystemMonitor:
 
     async def list_databases(self, part: str = "", after: str = "") -> DatabaseListPage:
         """Return a page of the databases whose names contain `part`. The first page starts with the busiest ones."""
-        entries: Sequence[DatabaseEntry] = ()
-        with suppress(Error):  # `poll_once` reports that the registry does not respond
-            entries = (
-                await asyncio.to_thread(
-                    self._fetch_database_page, glob_for_names_containing(part), DATABASES_PER_PAGE + 1, after
-                )
-            ).entries
+        entries: Sequence[DatabaseInfo] = ()
+        listing = ListDatabases(glob_for_names_containing(part), after, DATABASES_PER_PAGE + 1)
+        with suppress(Error, TimeoutError):  # `poll_once` reports that the registry does not respond
+            async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
+                entries = (await self._admin.send(listing)).databases
         entries, has_more = entries[:DATABASES_PER_PAGE], len(entries) > DATABASES_PER_PAGE
         sampled = [
             one
@@ -130,10 +135,7 @@ class SystemMonitor:
             one.database: describe_primary_placement(one.host_actor_name, asleep=False)
             for one in sampled
             if one.role == "primary"
-        } | {
-            one.name: describe_primary_placement(one.route.primary.host_actor, asleep=one.is_hibernating)
-            for one in entries
-        }
+        } | {one.name: describe_primary_placement(one.host, asleep=one.asleep) for one in entries}
         measured = {one.database: one for one in query_load_per_database(sampled) if part in one.database}
         found = {} if after else dict([*measured.items()][:DATABASES_PER_PAGE])
         for one in entries:

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, Final
 
 from nicegui import ui
@@ -15,9 +14,8 @@ from raylite.client import api
 from raylite.client.monitoring.load import ActorQueryRates
 from raylite.client.sync import Database
 from raylite.files.dataset import cities
-from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.status import ActorStatus
-from raylite.ui.administration import fetch_database_entry, set_read_replication
 from raylite.ui.charts import Chart
 from raylite.ui.dialogs import confirm
 from raylite.ui.grids import Grid, make_number_column_definition, make_text_column_definition
@@ -62,7 +60,7 @@ class OverviewTab:
 
     def __init__(self, database: Database, monitor: SystemMonitor, panel: ui.column) -> None:
         self._name, self._monitor = database.name, monitor
-        self._entry: DatabaseEntry | None = None
+        self._info: DatabaseInfo | None = None
         self._error_panel = ui.column().classes("w-full gap-1 empty:hidden")
         self._usage = UsageView(database)
         with add_toolbar().classes("mt-2"):
@@ -89,25 +87,25 @@ class OverviewTab:
         await self._usage.refresh()
 
     async def _load_replication(self) -> None:
-        entry = self._entry = await run_or_show_error(partial(fetch_database_entry, self._name))
-        self._replication_switch.enabled = entry is not None
+        info = self._info = await run_or_show_error(lambda: api.connect(self._name).info())
+        self._replication_switch.enabled = info is not None
         self._replica_label.text = ""
-        if entry is not None:
-            self._replication_switch.value = entry.replication != "disabled"
-            regions = ", ".join(entry.replica_regions)
+        if info is not None:
+            self._replication_switch.value = info.replication != "disabled"
+            regions = ", ".join(info.replicas)
             self._replica_label.text = f"Replicas in {regions}" if regions else "No replicas"
 
     async def _switch_replication(self) -> None:
-        if (entry := self._entry) is None:
+        if (info := self._info) is None:
             return
         self._replication_switch.disable()
-        replicated = entry.replication == "disabled"
+        replicated = info.replication == "disabled"
         question = f"Turn off read replication for {self._name}? The primary will serve all reads."
-        if entry.replication != "auto":
-            question += f" The choice of regions ({entry.replication}) is not kept."
+        if info.replication != "auto":
+            question += f" The choice of regions ({info.replication}) is not kept."
         if replicated or await confirm(question, "Turn off"):
             self._replica_label.text = "Switching…"
-            await run_or_show_error(partial(set_read_replication, entry, replicated=replicated))
+            await run_or_show_error(lambda: api.connect(info.database_id).set_read_replication(replicated))
         await self._load_replication()
 
     def _show_status(self) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from raylite.client.features.usage.report import UsageCounts, UsageHour
+from raylite.protocol.features.usage import UsageCounts, UsageHour
 
 MEASURES: Final[dict[str, Callable[[UsageCounts], float]]] = {
     "Queries": lambda counts: counts.read_queries + counts.write_queries,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -51,6 +51,7 @@ from raylite.policies.placement.followers import choose_primary_region, follower
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.protocol import limits
+from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState, Fork, PageOfDatabaseEntries
 from raylite.protocol.config import lease_seconds_above_default
 from raylite.protocol.database_limits import NO_LIMITS, DatabaseLimits, LimitChanges, VersionedLimits
@@ -441,6 +442,38 @@ class Registry:
         return self._drain_coordinator.add_drains_to_overview(overview)
 
     # Changing databases
+
+    async def administer(self, operation: ops.Operation[Any]) -> Any:
+        """Perform an operation that changes the catalogue, and return its result."""
+        name, database_id = operation.database, operation.database_id
+        match operation:
+            case ops.CreateDatabase():
+                entry = await self.create(
+                    operation.name,
+                    operation.location_hint,
+                    operation.near,
+                    operation.replication,
+                    placement=operation.placement,
+                    where=LocationRequest(
+                        operation.durability, operation.allowed_regions, operation.jurisdiction
+                    ),
+                )
+                return location.describe_entry(entry, self._settings)
+            case ops.DeleteDatabase():
+                await self.delete(name, database_id)
+            case ops.UndeleteDatabase(new_name):
+                return location.describe_entry(await self.undelete(name, new_name), self._settings)
+            case ops.SetReadReplication(mode):
+                return location.describe_entry(await self.replicate(name, mode, database_id), self._settings)
+            case ops.SetPlacement(placement):
+                await self.set_placement(name, placement, database_id)
+            case ops.SetLocation(region, durability):
+                await self.relocate(name, database_id, region or "", durability or "")
+            case ops.SetLimits(changes):
+                return await self.set_limits(name, database_id, changes)
+            case _:
+                raise TypeError(f"the registry has no handler for {type(operation).__name__}")
+        return None
 
     async def create(
         self,

@@ -33,7 +33,7 @@ from benchmarks.tenants.fleet import (
     timed_ms,
 )
 from raylite.actors.cluster import ray_calls
-from raylite.client.admin import fetch_actor_statuses
+from raylite.client.admin.primaries import fetch_actor_statuses
 from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.router.background import background
 

@@ -13,23 +13,24 @@ from raylite.cli.commands.common import (
     database_argument,
     database_pattern_argument,
     json_option,
-    open_cli_session,
     yes_option,
 )
-from raylite.cli.commands.help import Command, argument
+from raylite.cli.commands.help import argument
+from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
 from raylite.cli.printing import output
 from raylite.client.monitoring.wording import ACTOR_TABLE_COLUMN_HELP, describe_primary_placement
-from raylite.policies.placement.location import LocationRequest
 from raylite.policies.placement.replication import ReplicationSetting
 from raylite.protocol import limits
 from raylite.protocol.config import DURABILITY_NAMES, PLACEMENT_MODE_NAMES
+from raylite.protocol.errors import DatabaseNotFound
+from raylite.router.remote.address import database_name
 
 DEFAULT_LIST_LIMIT: Final = 100
 """The number of databases that `raylite list` shows by default, without --json."""
 
 
 @click.command(
-    cls=Command,
+    cls=DatabaseCommand,
     examples=[
         "raylite create shop",
         "raylite create orders --location weur --replication weur,apac",
@@ -94,20 +95,30 @@ def create(
 ) -> None:
     """Create an empty database."""
     from raylite.cli.status import reports
+    from raylite.client import api
 
-    with open_cli_session(data_dir) as session:
-        where = LocationRequest.parse(durability, allowed_regions, jurisdiction)
-        entry = session.create_database(name, location, replication, mode, where)
-        reports.print_databases([entry], as_json=as_json)
-        if warning := session.database_info(name).warning:
+    with open_target(name, data_dir):
+        created = api.create_database(
+            name,
+            location_hint=location,
+            replication=replication,
+            placement=mode,
+            durability=durability,
+            allowed_regions=allowed_regions,
+            jurisdiction=jurisdiction,
+        )
+        reports.print_databases([created], as_json=as_json)
+        if warning := api.connect(name).info().warning:
             output.print_note(f"Warning: {warning}")
-    for region in ReplicationSetting.parse(replication).regions_without_nodes(entry.replica_regions):
-        output.print_note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
+    for region in ReplicationSetting.parse(replication).regions_without_nodes(created.replicas):
+        output.print_note(
+            f"Warning: {created.name} has no replica in {region!r}, because that region has no node."
+        )
 
 
 @click.command(
     name="list",
-    cls=Command,
+    cls=DatabaseCommand,
     help_glossaries={
         "Columns": {
             "primary": "The region of the primary.",
@@ -144,29 +155,31 @@ def list_databases_command(
     "on_demand". Use the pattern '*' to get these keys for all databases.
     """
     from raylite.cli.status import reports
+    from raylite.client.catalogue import choose_admin
+    from raylite.protocol.operations import ListDatabases
+    from raylite.router.background import background
 
-    is_filtered = bool(pattern or after or awake)
     shown = limit or (None if as_json else DEFAULT_LIST_LIMIT)
-    with open_cli_session(data_dir) as session:
-        page = session.list_databases(
-            pattern, shown and shown + 1, after, awake=awake
-        )  # the extra one shows that more follow
-        entries = page.entries[:shown]
-        if is_filtered or limit:
-            reports.print_databases(entries, as_json=as_json, detailed=True, empty="No databases match.")
+    with open_target(pattern, data_dir):
+        admin, pattern = choose_admin(pattern)
+        # The extra database shows that more follow.
+        page = background.run(admin.send(ListDatabases(pattern, after, shown and shown + 1, awake=awake)))
+        databases = page.databases[:shown]
+        if pattern or after or awake or limit:
+            reports.print_databases(databases, as_json=as_json, detailed=True, empty="No databases match.")
         else:
-            reports.print_databases(entries, as_json=as_json)
-    if len(page.entries) > len(entries):
+            reports.print_databases(databases, as_json=as_json)
+    if len(page.databases) > len(databases):
         output.print_note(
-            f"Showing {len(entries):,} of {page.total_matches:,} databases. For "
-            f"the next page, use --after {entries[-1].name}"
+            f"Showing {len(databases):,} of {page.total:,} databases. For "
+            f"the next page, use --after {databases[-1].name}"
         )
 
 
 @click.command(
-    cls=Command, help_glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP}, examples=["raylite info shop"]
+    cls=DatabaseCommand, help_glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP}, examples=["raylite info shop"]
 )
-@database_argument
+@target_argument
 @data_dir_option
 @json_option
 def info(name: str, data_dir: Path | None, as_json: bool) -> None:
@@ -177,13 +190,12 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     """
     from raylite.cli.status import reports
 
-    with open_cli_session(data_dir) as session:
-        found = session.database_info(name)
-        reports.print_database_info(found, session.replicas_not_yet_started(found), as_json=as_json)
+    with open_target(name, data_dir):
+        reports.print_database_status(name, as_json=as_json)
 
 
 @click.command(
-    cls=Command,
+    cls=DatabaseCommand,
     help_glossaries={
         "Placements": {
             "auto": "Follow `raylite up --placement`. By default, the first few databases and the busiest ones are "
@@ -194,7 +206,7 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     },
     examples=["raylite placement shop", "raylite placement shop dedicated"],
 )
-@database_argument
+@target_argument
 @argument(
     "mode",
     "The new placement: auto, dedicated or shared. Omit it to show the current one.",
@@ -210,10 +222,13 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
     An awake database moves in the background, so the output can still show its previous location. Queries wait briefly
     during the move. The command does not wake a hibernating database.
     """
-    with open_cli_session(data_dir) as session:
+    from raylite.client import api
+
+    with open_target(name, data_dir):
+        database = api.connect(name)
         if mode is not None:
-            session.set_placement(name, mode)
-        found = session.database_info(name)
+            database.set_placement(mode)
+        found = database.info()
         facts: dict[str, object] = {"database": found.name, "placement": found.placement}
         if as_json:
             facts |= {"host": found.host, "asleep": found.asleep}
@@ -222,7 +237,7 @@ def placement(name: str, mode: str | None, data_dir: Path | None, as_json: bool)
         output.print_key_value_pairs(facts, as_json=as_json)
 
 
-@click.command(cls=Command, examples=["raylite delete shop", "raylite delete shop --yes"])
+@click.command(cls=DatabaseCommand, examples=["raylite delete shop", "raylite delete shop --yes"])
 @database_argument
 @yes_option
 @data_dir_option
@@ -233,14 +248,20 @@ def delete(name: str, yes: bool, data_dir: Path | None, as_json: bool) -> None:
     If cold storage is on, `raylite undelete` can bring the database back until the retention period (30 days by
     default) has passed.
     """
+    from raylite.client import api
+
     if not yes:
         click.confirm(f"Delete the database {name!r} and all its data?", abort=True, err=True)
-    with open_cli_session(data_dir) as session:
-        session.delete_database(name)
-        output.print_key_value_pairs({"deleted": name}, as_json=as_json)
+    with open_target(name, data_dir):
+        try:
+            api.delete_database(name)
+        except DatabaseNotFound as error:
+            error.advice = "See `raylite list` for existing databases."
+            raise
+        output.print_key_value_pairs({"deleted": database_name(name)}, as_json=as_json)
 
 
-@click.command(cls=Command, examples=["raylite undelete shop", "raylite undelete shop --as shop-old"])
+@click.command(cls=DatabaseCommand, examples=["raylite undelete shop", "raylite undelete shop --as shop-old"])
 @argument("name", "The name or id of the deleted database.")
 @click.option(
     "--as",
@@ -260,5 +281,5 @@ def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> 
     from raylite.cli.status import reports
     from raylite.client import api
 
-    with open_cli_session(data_dir):
+    with open_target(name, data_dir):
         reports.print_databases([api.undelete_database(name, new_name)], as_json=as_json)

@@ -15,7 +15,7 @@ import click
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotAllowed, Unreachable, UnsupportedVersion
-from raylite.router.remote.address import URL_VARIABLE, DatabaseUrl
+from raylite.router.remote.address import URL_VARIABLE, DatabaseUrl, is_url
 from raylite.runtime.platform.paths import data_directory
 
 
@@ -63,7 +63,7 @@ def effect_of(context: click.Context) -> Effect:
 def refuse_change_meant_for_another_system(context: click.Context) -> None:
     """Raise if a command would change the local system, although the user may mean the system at RAYLITE_URL.
 
-    A command that has `--url` follows the variable. `--data` selects a local system explicitly.
+    A command whose function takes `url` follows the variable. A URL as NAME, and `--data`, select a system explicitly.
 
     Raises:
         NotAllowed: The URL names another system.
@@ -72,9 +72,12 @@ def refuse_change_meant_for_another_system(context: click.Context) -> None:
     url, effect, given = os.environ.get(URL_VARIABLE), effect_of(context), context.params
     if not url or effect in (Effect.UNRELATED, Effect.READS) or "url" in given or given.get("data_dir"):
         return
+    has_url_option = any(one.name == "url" for one in context.command.params)
+    if has_url_option and is_url(given["name"]):
+        return
     command = f"`raylite {_command_name(context)}`"
     advice = (
-        f"{command} works only on the local system. "
+        f"{command} works {'by default' if has_url_option else 'only'} on the local system. "
         f"If you mean that system, unset {URL_VARIABLE} or add --data {shlex.quote(str(data_directory(None)))}."
     )
     try:
@@ -91,7 +94,8 @@ def refuse_change_meant_for_another_system(context: click.Context) -> None:
     if named != _local_system_id():
         raise NotAllowed(
             f"changing the local system while {URL_VARIABLE} names another one ({gateway})",
-            f"{advice} For the other system, run the command on one of its nodes.",
+            f"{advice} For the other system, "
+            + (f"add --url {gateway}." if has_url_option else "run the command on one of its nodes."),
         )
 
 
@@ -126,9 +130,20 @@ def _is_closed_port_on_this_machine(url: str) -> bool:
     return False
 
 
+def has_local_system() -> bool:
+    """Return whether a command without options finds a system, even a stopped one."""
+    return bool(os.environ.get("RAY_ADDRESS") or _stored_system_id() or _local_system_id())
+
+
+def _stored_system_id() -> str | None:
+    from raylite.actors.startup.data_directory import DataDirectory
+
+    record = DataDirectory(data_directory(None)).read_contents().system_record
+    return record.system_id if record else None
+
+
 def _local_system_id() -> str | None:
     """Return the id of the system that a command would join, else that of the data directory, else None."""
-    from raylite.actors.startup.data_directory import DataDirectory
     from raylite.cli.session import CliSession
     from raylite.client import api
 
@@ -136,5 +151,4 @@ def _local_system_id() -> str | None:
         with CliSession.connect_to_running_system(None):
             return api.settings().system_id
     except (Unreachable, UnsupportedVersion):
-        record = DataDirectory(data_directory(None)).read_contents().system_record
-        return record.system_id if record else None
+        return _stored_system_id()

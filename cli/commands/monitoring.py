@@ -10,18 +10,18 @@ import click
 
 from raylite.cli.commands.common import (
     data_dir_option,
-    database_argument,
     database_pattern_argument,
     json_option,
     open_cli_session,
 )
 from raylite.cli.commands.help import Command, argument
+from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
 from raylite.client.monitoring.wording import ACTOR_TABLE_COLUMN_HELP, QUERY_RANKING_MEASURES
 from raylite.protocol.errors.extras import require_extra
 
 
 @click.command(
-    cls=Command,
+    cls=DatabaseCommand,
     help_glossaries={"Columns": ACTOR_TABLE_COLUMN_HELP},
     examples=["raylite status", "raylite status shop", "raylite status --json | jq .tolerated_nodes"],
 )
@@ -41,17 +41,17 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     The exit status is 1 if an actor is still starting, does not respond or reports a problem.
     """
     from raylite.cli.status import reports
-    from raylite.client.database import expected_running_actor_names
+    from raylite.protocol.catalogue import expected_running_actor_names
 
-    with open_cli_session(data_dir) as session:
-        if name:
-            info = session.database_info(name)
-            reports.print_database_info(info, session.replicas_not_yet_started(info), as_json=as_json)
-            is_well = sum(not one.problems for one in info.actors) == len(expected_running_actor_names(info))
-        else:
+    if name:
+        with open_target(name, data_dir):
+            info = reports.print_database_status(name, as_json=as_json)
+        is_well = sum(not one.problems for one in info.actors) == len(expected_running_actor_names(info))
+    else:
+        with open_cli_session(data_dir) as session:
             found = session.system_status()
             reports.print_system_status(found, as_json=as_json)
-            is_well = found.is_healthy
+        is_well = found.is_healthy
     if not is_well:
         raise SystemExit(1)
 
@@ -123,7 +123,7 @@ def ui(host: str, port: int, data_dir: Path | None) -> None:
 
     with open_cli_session(data_dir) as session:
         serve_pages(
-            SystemMonitor(partial(session.status_with_busiest_databases, ""), session.list_databases),
+            SystemMonitor(partial(session.status_with_busiest_databases, "")),
             host,
             port,
             lambda address: click.echo(f"Open {address} (Ctrl-C stops the server)", err=True),
@@ -206,7 +206,7 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
 
 
 @click.command(
-    cls=Command,
+    cls=DatabaseCommand,
     help_glossaries={
         "Measures": {
             "ms": "The total time that SQLite spent on all runs of the query.",
@@ -219,7 +219,7 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
     },
     examples=["raylite insights shop", "raylite insights shop --sort-by runs --count 5"],
 )
-@database_argument
+@target_argument
 @click.option(
     "--sort-by",
     type=click.Choice(QUERY_RANKING_MEASURES),
@@ -248,7 +248,7 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
     as a label. See docs/reference/usage.md.
     """
     from raylite.cli.status import reports
-    from raylite.client.monitoring.insights import fetch_query_insights as found_insights
+    from raylite.client.monitoring.insights import fetch_query_insights
 
-    with open_cli_session(data_dir):
-        reports.print_query_insights(found_insights(name, sort_by, count), as_json=as_json)
+    with open_target(name, data_dir):
+        reports.print_query_insights(fetch_query_insights(name, sort_by, count), as_json=as_json)

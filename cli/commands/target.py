@@ -6,11 +6,13 @@ import os
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any, Final
 
 import click
 
 from raylite.cli.commands.common import open_cli_session
-from raylite.cli.commands.help import argument
+from raylite.cli.commands.effects import has_local_system
+from raylite.cli.commands.help import Command, argument
 from raylite.cli.printing.progress import reserve_stdout_for_results
 from raylite.protocol.errors.name_rules import violated_name_rule
 from raylite.router.remote.address import (
@@ -21,11 +23,12 @@ from raylite.router.remote.address import (
 )
 
 target_argument = argument("name", "The name of the database. Omit it if --url has the name.", required=False)
+_URL_HELP: Final = (
+    "Connect through a gateway, as in http://HOST:8787/db/NAME, or http://HOST:8787 together with NAME. "
+    f"The token comes from ${TOKEN_VARIABLE}."
+)
 url_option = click.option(
-    "--url",
-    metavar="URL",
-    help="Connect through a gateway, as in http://HOST:8787/db/NAME, or http://HOST:8787 together with NAME. "
-    f"The token comes from ${TOKEN_VARIABLE}.  [default: ${URL_VARIABLE}, unless --data is given]",
+    "--url", metavar="URL", help=f"{_URL_HELP}  [default: ${URL_VARIABLE}, unless --data is given]"
 )
 
 
@@ -75,3 +78,33 @@ def open_target(target: str, data_dir: Path | None) -> Generator[None]:
     else:
         with open_cli_session(data_dir):
             yield
+
+
+class DatabaseCommand(Command):
+    """A command that gained `--url` after its release. Its first argument reaches the function as a name or a URL.
+
+    Scripts may set RAYLITE_URL for their application and still mean the local system. The variable therefore applies
+    only where the command would otherwise fail: if NAME is omitted, or if this machine has no system.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        default = f"${URL_VARIABLE} if NAME is omitted or this machine has no system, unless --data is given"
+        option = click.Option(["--url"], metavar="URL", help=f"{_URL_HELP}  [default: {default}]")
+        self.params.insert([one.name for one in self.params].index("data_dir"), option)
+
+    def invoke(self, ctx: click.Context) -> object:
+        """Replace the first argument with the target, and run the command."""
+        argument = str(self.params[0].name)
+        name, url, data_dir = ctx.params[argument], ctx.params.pop("url"), ctx.params["data_dir"]
+        is_pattern = argument == "pattern"
+        if url is not None or name is None:
+            name = resolve_target(name or None, url, data_dir, default="*" if is_pattern else "")
+        elif (name or is_pattern) and not is_url(name) and _follows_variable(data_dir):
+            name = resolve_target(name or None, None, None, default="*" if is_pattern else "")
+        ctx.params[argument] = name
+        return super().invoke(ctx)
+
+
+def _follows_variable(data_dir: Path | None) -> bool:
+    return bool(os.environ.get(URL_VARIABLE)) and data_dir is None and not has_local_system()

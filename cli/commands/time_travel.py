@@ -21,10 +21,13 @@ from raylite.cli.commands.common import (
     yes_option,
 )
 from raylite.cli.commands.help import Command, Group, argument
+from raylite.cli.commands.target import DatabaseCommand, open_target, target_argument
 from raylite.cli.exit_status import EXIT_FAILED
 from raylite.cli.lifecycle.settings import parse_setting_overrides
 from raylite.cli.printing import output
-from raylite.client.moments import parse_bookmark_or_none, parse_past_time_us
+from raylite.client.moments import format_time_us, parse_bookmark_or_none, parse_past_time_us
+from raylite.protocol.errors.name_rules import violated_name_rule
+from raylite.router.remote.address import beside
 
 timestamp_option = click.option(
     "--timestamp",
@@ -57,13 +60,14 @@ def time_travel() -> None:
 
 
 @time_travel.command(
+    cls=DatabaseCommand,
     name="info",
     examples=[
         "raylite time-travel info shop",
         "raylite time-travel info shop --timestamp 2026-01-31T12:00:00Z",
     ],
 )
-@database_argument
+@target_argument
 @timestamp_option
 @data_dir_option
 @json_option
@@ -73,12 +77,25 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
     A bookmark identifies one state of a database. The command shows the bookmark of the current state, or of the
     state at --timestamp. It also shows the oldest state that can still be restored.
     """
+    from raylite.cli.printing.progress import show_progress_spinner
+    from raylite.client import api
+
     output.print_time_argument_as_utc(timestamp)
-    with open_cli_session(data_dir) as session:
-        output.print_key_value_pairs(session.time_travel_info(name, timestamp), as_json=as_json)
+    with open_target(name, data_dir):
+        database = api.connect(name)
+        with show_progress_spinner(f"Looking up restore points of {database.name}"):
+            span = database.span()
+            bookmark = span.newest if timestamp is None else database.at(timestamp).bookmark
+        facts: dict[str, object] = {
+            "bookmark": bookmark,
+            "oldest": span.oldest,
+            "oldest_time": format_time_us(span.oldest_us),
+        }
+        output.print_key_value_pairs(facts, as_json=as_json)
 
 
 @time_travel.command(
+    cls=DatabaseCommand,
     name="restore",
     examples=[
         "raylite time-travel restore shop --timestamp 2026-01-31T12:00:00Z",
@@ -103,6 +120,8 @@ def time_travel_restore(
 
     At a terminal, the command asks for confirmation. It does not ask in a script or a pipe.
     """
+    from raylite.cli.waiting import run_with_progress
+
     moment = _timestamp_or_bookmark(timestamp, bookmark)
     if moment is None:
         raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
@@ -110,13 +129,13 @@ def time_travel_restore(
         if parse_bookmark_or_none(moment) is None:  # "10 minutes ago" must not move while the question waits
             moment = f"{parse_past_time_us(moment) / 1_000_000:.6f}"
         click.confirm(f"Replace the contents of {name!r} with that earlier state?", abort=True, err=True)
-    with open_cli_session(data_dir) as session:
-        found = session.restore(name, moment)
+    with open_target(name, data_dir):
+        found = run_with_progress("Restoring", name, lambda database: database.restore(moment))
         output.print_key_value_pairs({"bookmark": found.bookmark, "undo": found.undo}, as_json=as_json)
 
 
 @click.command(
-    cls=Command,
+    cls=DatabaseCommand,
     examples=[
         "raylite fork shop shop-staging",
         "raylite fork shop shop-january --timestamp 2026-01-31T12:00:00Z",
@@ -138,17 +157,22 @@ def fork(
     existing snapshots and logs instead of copying them.
     """
     from raylite.cli.status import reports
-    from raylite.client.database import expected_running_actor_names
+    from raylite.cli.waiting import run_with_progress
+    from raylite.client import api
+    from raylite.protocol.catalogue import expected_running_actor_names
 
     moment = _timestamp_or_bookmark(timestamp, bookmark)
-    with open_cli_session(data_dir) as session:
-        found = session.fork(name, new, moment)
+    with open_target(name, data_dir):
+        run_with_progress("Forking", name, lambda database: database.fork(new, moment))
+        made = api.connect(beside(name, new))
+        made.prepare("SELECT 1").all()  # fail if the new database serves no queries
+        found = made.info()
         # The primary has answered a query, but the replicas of a new database may still be starting.
         reports.print_database_info(found, expected_running_actor_names(found)[1:], as_json=as_json)
 
 
-@click.command(cls=Command, examples=["raylite verify shop"])
-@database_argument
+@click.command(cls=DatabaseCommand, examples=["raylite verify shop"])
+@target_argument
 @data_dir_option
 @json_option
 def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
@@ -160,8 +184,10 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     The exit status is 1 if the live database differs from the copy rebuilt from cold storage, or if either of the two
     is corrupt.
     """
-    with open_cli_session(data_dir) as session:
-        found = session.verify_database(name)
+    from raylite.cli.waiting import run_with_progress
+
+    with open_target(name, data_dir):
+        found = run_with_progress("Verifying", name, lambda database: database.verify())
         output.print_key_value_pairs(msgspec.structs.asdict(found), as_json=as_json)
     sys.exit(EXIT_FAILED if found.problems else 0)
 
@@ -192,9 +218,10 @@ def backup(place: str, jurisdiction: str, data_dir: Path | None, as_json: bool) 
     the backup.
     """
     from raylite.cli.lifecycle.backup import back_up
+    from raylite.client import api
 
-    with open_cli_session(data_dir) as session:
-        if "://" not in place and not Path(place).exists() and session.database_exists(place):
+    with open_cli_session(data_dir):
+        if not violated_name_rule(place) and not Path(place).exists() and api.list_databases(place):
             raise click.UsageError(
                 f"{place!r} is a database, but LOCATION is where to store the backup of all databases. "
                 f"Use `raylite export {place}` for one database, or ./{place} for a folder of that name."

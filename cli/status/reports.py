@@ -14,7 +14,7 @@ from rich.filesize import decimal
 from rich.table import Column, Table
 from rich.text import Text
 
-from raylite.actors.cluster.nodes import ActorLocation
+from raylite.actors.cluster.nodes import ActorLocation, actor_locations
 from raylite.cli.lifecycle.cluster import RecoveredDatabase, RecoveredSystem
 from raylite.cli.printing.escaping import escape_control_characters
 from raylite.cli.printing.output import (
@@ -25,9 +25,9 @@ from raylite.cli.printing.output import (
 )
 from raylite.cli.printing.progress import console
 from raylite.cli.status.node_lines import format_node_report
-from raylite.client.database import DatabaseInfo, build_database_info, expected_running_actor_names
+from raylite.client import api
 from raylite.client.monitoring.insights import QueryInsight
-from raylite.client.monitoring.system import SystemStatus
+from raylite.client.monitoring.system import SystemStatus, unstarted_replicas
 from raylite.client.monitoring.wording import (
     ACTOR_TABLE_COLUMN_HELP,
     count_with_noun,
@@ -40,10 +40,11 @@ from raylite.client.monitoring.wording import (
     to_printable_single_line,
 )
 from raylite.protocol.bookmark import Bookmark
-from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.catalogue import DatabaseInfo, expected_running_actor_names
 from raylite.protocol.config import format_setting
 from raylite.protocol.rebuilt import RebuiltDatabase
 from raylite.protocol.status import ActorStatus, QueryInFlight
+from raylite.router.remote.address import is_url
 
 _MAX_DISPLAYED_SQL_CHARACTERS = 200
 """The maximum number of characters of a statement that a terminal shows."""
@@ -51,7 +52,7 @@ _LOST_WRITES_NOTICE: Final = "Any writes that were acknowledged after the recove
 
 
 def print_databases(
-    entries: Sequence[DatabaseEntry],
+    databases: Sequence[DatabaseInfo],
     *,
     as_json: bool,
     detailed: bool = False,
@@ -63,7 +64,7 @@ def print_databases(
     is printed instead of a table without rows.
     """
     rows: list[dict[str, object]] = []
-    for one in map(build_database_info, entries):
+    for one in databases:
         row: dict[str, object] = {"name": one.name, "id": one.database_id, "primary": one.region}
         if not as_json:
             row["replicas"] = [f"{region}*" if region in one.on_demand else region for region in one.replicas]
@@ -86,7 +87,7 @@ def print_databases(
     for row in rows:
         shown.add_row(*map(format_value_for_display, row.values()))
     console.print(shown)
-    if any(one.on_demand_regions for one in entries):
+    if any(one.on_demand for one in databases):
         console.print("* The replica starts at the first session read in its region.")
 
 
@@ -121,6 +122,17 @@ def print_database_info(found: DatabaseInfo, starting: Collection[str], *, as_js
         console.print("The database is hibernating. The next query wakes it.")
     else:
         _print_actors_of_database(found, starting)
+
+
+def print_database_status(target: str, *, as_json: bool) -> DatabaseInfo:
+    """Print and return the details of the database with this name or URL."""
+    found = api.connect(target).info()
+    missing = set(expected_running_actor_names(found)) - {one.actor for one in found.actors}
+    # Only Ray knows whether a dedicated replica has a process yet.
+    can_ask_ray = not (is_url(target) or found.host or api.uses_in_process_system())
+    starting = unstarted_replicas(missing, actor_locations()) if missing and can_ask_ray else ()
+    print_database_info(found, starting, as_json=as_json)
+    return found
 
 
 def _print_actors_of_database(found: DatabaseInfo, starting: Collection[str]) -> None:

@@ -9,7 +9,7 @@ from rich.filesize import decimal
 
 from raylite.cli.printing.output import print_json
 from raylite.cli.printing.progress import console
-from raylite.client.features.usage.report import Usage
+from raylite.protocol.features.usage import Usage
 
 _HEADINGS: Final = ["database", "reads", "writes", "rows read", "rows written", "sent", "time (s)", "size"]
 

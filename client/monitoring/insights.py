@@ -10,11 +10,11 @@ from typing import Final
 import msgspec
 
 from raylite.client import api
-from raylite.client.features.usage.report import StatementUsage
 from raylite.client.monitoring.indexes import suggest_indexes
 from raylite.client.monitoring.wording import QUERY_RANKING_MEASURES
 from raylite.client.sync import Database
 from raylite.protocol.errors import Error
+from raylite.protocol.features.usage import StatementUsage
 from raylite.protocol.query import RayliteGeneratedSql
 from raylite.protocol.sql.description import null_for_each_parameter
 from raylite.protocol.status import StatementTotals

@@ -14,7 +14,7 @@ from raylite.actors.cluster.nodes import ActorLocation
 from raylite.actors.host.host import Host
 from raylite.actors.registry.registry import Registry
 from raylite.actors.service.service import ActorService
-from raylite.client.admin import fetch_actor_statuses
+from raylite.client.admin.primaries import fetch_actor_statuses
 from raylite.policies.placement.node_report import NodeReport
 from raylite.protocol import limits
 from raylite.protocol.config import non_default_settings

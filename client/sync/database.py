@@ -8,7 +8,7 @@ from functools import partial
 from types import EllipsisType
 from typing import Self, TypeVar
 
-from raylite.client.database import AsyncDatabase, DatabaseInfo
+from raylite.client.database import AsyncDatabase
 from raylite.client.execution.parameters import build_validated_statement, resolve_timeout_seconds
 from raylite.client.execution.results import Result, results_from_response
 from raylite.client.features.feed.settings import (
@@ -16,7 +16,6 @@ from raylite.client.features.feed.settings import (
     build_retention_change,
     validate_table_names,
 )
-from raylite.client.features.usage.report import Usage
 from raylite.client.moments import Moment
 from raylite.client.sync.past import Past
 from raylite.client.sync.session import DatabaseOrSession, Session
@@ -26,10 +25,12 @@ from raylite.files.tables.options import Loaded
 from raylite.files.transfers import Exported, ImportedFile, ProgressCallback
 from raylite.policies.session import FIRST_UNCONSTRAINED
 from raylite.protocol import limits
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.database_limits import DatabaseLimits
 from raylite.protocol.errors import TransactionLost
 from raylite.protocol.features.feed import FeedSettingsChange
+from raylite.protocol.features.usage import Usage
 from raylite.protocol.features.vectors import VectorIndex
 from raylite.protocol.query import Mode
 from raylite.protocol.status import Restored, TimeSpan, Verified
@@ -679,7 +680,7 @@ class Database(DatabaseOrSession):
             DatabaseNotFound: The database was deleted.
             Unreachable: raylite's registry of databases did not respond.
         """
-        return run_read_only_coroutine(self._inner.info(), limits.ACTOR_START_TIMEOUT_SECONDS)
+        return run_read_only_coroutine(self._inner.info(), 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
 
     def set_placement(self, placement: str) -> None:
         """Choose where the database runs. An awake database moves in the background.
@@ -695,6 +696,28 @@ class Database(DatabaseOrSession):
             OutcomeUnknown: The registry did not confirm the change. It is safe to repeat the call.
         """
         background.run(self._inner.set_placement(placement), 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
+
+    def set_read_replication(self, enabled: bool) -> None:
+        """Give the database a replica in every region that it may use, or stop all of its replicas.
+
+        Without replicas, the primary serves the reads of sessions. A list of regions that was chosen at creation is not
+        kept.
+
+        Args:
+            enabled: Whether the database has replicas.
+
+        Raises:
+            DatabaseNotFound: The database was deleted.
+            OutcomeUnknown: The change was not confirmed. It is safe to repeat the call.
+
+        Example:
+            ```python
+            db.set_read_replication(False)
+            assert db.info().replicas == ()
+            db.set_read_replication(True)
+            ```
+        """
+        background.run(self._inner.set_read_replication(enabled), 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
 
     def set_limits(
         self,

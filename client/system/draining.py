@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
-from raylite.client.catalogue import call_registry_with_retries, check_is_string
+from raylite.client.admin.by_registry import ask_registry
+from raylite.client.catalogue import check_is_string, joined_runtime
 from raylite.client.lifecycle import init, uses_in_process_system
 from raylite.client.process import process
 from raylite.policies.placement.draining import resolve_node_id
@@ -18,6 +20,8 @@ from raylite.router.background import background
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.actors import RegistryMethods
 from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
+
+ResultT = TypeVar("ResultT")
 
 
 def drain_node(
@@ -54,7 +58,7 @@ def drain_node(
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
         raise ParameterError(f"the timeout must be a number of seconds, at least 0, not {timeout!r}")
     node_id, deadline = _resolve_node_id(node), boottime() + timeout
-    status = background.run(call_registry_with_retries(lambda registry: registry.start_node_drain(node_id)))
+    status = background.run(_ask_registry(lambda registry: registry.start_node_drain(node_id)))
     while True:
         if progress is not None:
             progress(status)
@@ -82,7 +86,7 @@ def undrain_node(node: str) -> None:
         ```
     """
     node_id = _resolve_node_id(node)
-    background.run(call_registry_with_retries(lambda registry: registry.undo_node_drain(node_id)))
+    background.run(_ask_registry(lambda registry: registry.undo_node_drain(node_id)))
 
 
 async def poll_drain_status(call: ActorMethodCaller, last: DrainStatus, deadline: float) -> DrainStatus:
@@ -112,3 +116,7 @@ def _resolve_node_id(node: str) -> str:
     if uses_in_process_system():
         raise NotAllowed("draining a node of a `raylite.local()` system", "Such a system has no Ray nodes.")
     return resolve_node_id(node, background.run(backends.load_ray_backend().node_names()))
+
+
+async def _ask_registry(ask: Callable[[RegistryMethods], Awaitable[ResultT]]) -> ResultT:
+    return await ask_registry(await joined_runtime(), ask)

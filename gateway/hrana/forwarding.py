@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raylite.client.features.feed.reader import FEED_PAGE_QUERY_SQL
 from raylite.gateway.hrana.responses import encode_rows
-from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.guard import write_audit_record_on_exit
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.gateway.http.reading import bearer_token
@@ -34,6 +34,7 @@ from raylite.protocol.query import (
     error_from_failure,
 )
 from raylite.protocol.sql.validation import validate_query
+from raylite.protocol.tokens import Rule
 
 _READ_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY, Mode.SCRIPT)
 _BYTES_PER_PART_BYTE: Final = 3
@@ -111,10 +112,10 @@ class Forwarder:
             for one in message.stmts
         )
         if message.at:
-            await access.require(Operation.READ_PAST)
+            await access.require(Rules.READ_PAST)
         # An earlier attempt may have had more access, so a retry must not learn that nothing was applied.
         if message.transaction or message.repeated or message.mode is Mode.SETTLE:
-            await access.require(Operation.WRITE)
+            await access.require(Rules.WRITE)
         query = await access.ticket.client.run(decode, size)
         await access.before_step()
         try:
@@ -131,7 +132,7 @@ class Forwarder:
         with self._audit(request):
             if isinstance(request, t.StartExportRequest | t.StartImportUploadRequest):
                 self._check_database(request.database_id)
-            await self.access.require(_transfer_operation(request))
+            await self.access.require(_transfer_rule(request))
             if message.actor not in (await self._locate())[1]:
                 raise Unreachable(message.actor, "this actor does not serve the database now")
             seconds = min(message.seconds, config.max_query_seconds + limits.TRANSFER_PART_TIMEOUT_SECONDS)
@@ -158,14 +159,14 @@ class Forwarder:
         return 1 << 47 | int.from_bytes(hashlib.blake2b(text.encode(), digest_size=6).digest())
 
 
-def _transfer_operation(request: t.TransferRequest) -> Operation:
+def _transfer_rule(request: t.TransferRequest) -> Rule:
     if isinstance(request, CursorRequest):
-        return Operation.QUERY
+        return Rules.QUERY
     if isinstance(request, t.StartExportRequest | t.ReadExportPartRequest):
-        return Operation.EXPORT_FILE
+        return Rules.EXPORT_FILE
     if isinstance(request, t.StartImportUploadRequest) and request.file_format != t.TransferFormat.ROWS:
-        return Operation.IMPORT
-    return Operation.LOAD  # the later requests of an import name only the random id that its start returned
+        return Rules.IMPORT
+    return Rules.LOAD  # the later requests of an import name only the random id that its start returned
 
 
 def _restricted_to_reads(query: Query) -> Query:

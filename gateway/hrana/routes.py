@@ -21,7 +21,7 @@ from raylite.gateway.hrana.responses import (
     stream_cursor,
 )
 from raylite.gateway.hrana.stream import Stream
-from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.leftover_pragmas import LeftoverPragmas, Owner, SchemaPragmas
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
 from raylite.gateway.http.queries import BOOKMARK_HEADER
@@ -115,7 +115,7 @@ class HranaRoutes:
         access = Access(
             request, self._authorizer, normalize_database_name_or_id(request.path_params["database"])
         )
-        if not await access.permits(Operation.QUERY):
+        if not await access.permits(Rules.QUERY):
             raise Unauthorized(
                 "the gateway",
                 "the token is missing or invalid, or does not permit access to this database",

@@ -1,14 +1,13 @@
-"""What each operation of the HTTP API needs, and the access that one request was granted.
+"""What the HTTP API's requests need, and the access that one request was granted.
 
-Every route names its `Operation`. A request that touches more than its route says, such as a second name, calls
-`Access.require` with a further one. `Scope.includes` orders the scopes, but a custom authorizer need not follow it.
+Every route names its `Rule`. Those of administrative operations are in `protocol.operations`. A request that touches
+more than its route says, such as a second name, calls `Access.require` with a further rule. `Scope.includes` orders the
+scopes, but a custom authorizer need not follow it.
 """
 
 from __future__ import annotations
 
-import enum
 import time
-from typing import NamedTuple
 
 from starlette.requests import Request
 
@@ -16,32 +15,15 @@ from raylite.gateway.http.budget import ticket_of
 from raylite.gateway.http.ports import Authorizer, authorize
 from raylite.protocol import limits
 from raylite.protocol.errors import Unauthorized
-from raylite.protocol.tokens import Scope
+from raylite.protocol.tokens import Rule, Scope
 
 _READ, _WRITE, _ADMIN = Scope.READ, Scope.WRITE, Scope.ADMIN
 
 
-class Rule(NamedTuple):
-    """What an operation needs.
-
-    Attributes:
-        what: The operation, for error messages.
-        on_database: The scopes of which the client needs one for the request's database, the widest first.
-        on_all: The scope that the client needs for all databases.
-        audit: The operation's name in the audit log, or "" if it is not audited.
-    """
-
-    what: str
-    on_database: tuple[Scope, ...] = ()
-    on_all: Scope | None = None
-    audit: str = ""
-
-
-class Operation(enum.Enum):
-    """The operations, each with its rule. A new name for a database is a claim on all names, so it needs `on_all`."""
+class Rules:
+    """The rules of the requests that are not administrative operations."""
 
     QUERY = Rule("a query", (_WRITE, _READ))  # with READ alone, the query cannot write
-    DESCRIBE = Rule("reading a database's status or usage", (_READ,))
     EXPORT_SQL = Rule("an export", (_READ,), audit="export")
 
     WRITE = Rule("a transaction or a write", (_WRITE,))
@@ -51,21 +33,9 @@ class Operation(enum.Enum):
     READ_PAST = Rule("reading an earlier state", (_ADMIN,))
     EXPORT_FILE = Rule("exporting a whole database by URL", (_ADMIN,), audit="export")
     IMPORT = Rule("an import or a migration", (_ADMIN,), audit="import")
-    RESTORE = Rule("a restore", (_ADMIN,), audit="restore")
-    VERIFY = Rule("verifying a database", (_ADMIN,), audit="verify")
-    UPDATE = Rule("changing read replication", (_ADMIN,), audit="update")
-    DELETE = Rule("deleting a database", (_ADMIN,), audit="delete")
-    UNDELETE = Rule("undeleting a database", (_ADMIN,), audit="undelete")
 
-    LIST = Rule("listing databases", on_all=_READ)
     METRICS = Rule("reading the metrics", on_all=_READ)
-    CREATE = Rule("creating a database", on_all=_ADMIN, audit="create")
     RENAME = Rule("giving a database a new name", on_all=_ADMIN)
-    FORK = Rule("a fork", (_ADMIN,), _ADMIN, "fork")
-    # A tenant must not lift its own limits, or choose its neighbours and nodes.
-    SET_LIMITS = Rule("setting limits", (_ADMIN,), _ADMIN, "limits")
-    SET_PLACEMENT = Rule("changing a placement", (_ADMIN,), _ADMIN, "placement")
-    SET_LOCATION = Rule("moving a database", (_ADMIN,), _ADMIN, "location")
 
     # These need nothing at their route.
     ANALYTICS = Rule("an analytics request")  # each database in it needs DESCRIBE
@@ -94,12 +64,11 @@ class Access:
 
     @property
     def may_write(self) -> bool:
-        """Whether `Scope.WRITE` was granted, as it is with `Operation.QUERY` if the client has it."""
+        """Whether `Scope.WRITE` was granted, as it is with `Rules.QUERY` if the client has it."""
         return (_WRITE, self.name) in self._grants
 
-    async def permits(self, operation: Operation) -> bool:
+    async def permits(self, rule: Rule) -> bool:
         """Return whether the client may do this, and remember the grant."""
-        rule = operation.value
         for scope in rule.on_database:
             if await self._check(scope, self.name):
                 break
@@ -108,10 +77,9 @@ class Access:
                 return False
         return rule.on_all is None or await self._check(rule.on_all, "")
 
-    async def require(self, operation: Operation) -> None:
+    async def require(self, rule: Rule) -> None:
         """Raise `Unauthorized` unless the client may also do this."""
-        if not await self.permits(operation):
-            rule = operation.value
+        if not await self.permits(rule):
             scope, where = rule.on_all or rule.on_database[-1], " for all databases" if rule.on_all else ""
             advice = f"Use a token from `raylite token create --scope {scope}`."
             raise Unauthorized("the gateway", f"{rule.what} requires the `{scope}` scope{where}", advice)

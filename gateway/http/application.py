@@ -26,7 +26,7 @@ from raylite.gateway.http.events import EventStreamRoutes
 from raylite.gateway.http.exports import ExportRoutes
 from raylite.gateway.http.guard import EndpointGuard
 from raylite.gateway.http.imports import ImportRoutes
-from raylite.gateway.http.operations import OperationRoutes
+from raylite.gateway.http.operations import register_operations
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, DatabaseManager
 from raylite.gateway.http.queries import QueryRoutes
 from raylite.gateway.http.time_travel import TimeTravelRoutes
@@ -137,7 +137,7 @@ class RestApi:
         QueryRoutes(databases).register(endpoints)
         EventStreamRoutes(databases, lambda: self._is_closed or is_stopping()).register(endpoints)
         TimeTravelRoutes(management).register(endpoints)
-        OperationRoutes(management).register(endpoints)
+        register_operations(endpoints, management)
         self._export_routes.register(endpoints)
         self._import_routes.register(endpoints)
         GraphqlRoutes(management, guard, authorizer).register(endpoints)

@@ -21,7 +21,7 @@ from starlette.routing import Route
 from starlette.types import Receive, Send
 from starlette.types import Scope as Connection
 
-from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.error_text import InvalidQueryRequest, query_error_text
 from raylite.gateway.http.ports import Authorizer, DatabaseFinder, TargetDatabase
 from raylite.gateway.http.reading import (
@@ -97,7 +97,7 @@ class D1BindingRoutes:
         name = request.path_params.get("database") or request.headers.get(DATABASE_ID_HEADER, "")
         access = Access(request, self._authorizer, name)
         try:
-            if not await access.permits(Operation.QUERY):
+            if not await access.permits(Rules.QUERY):
                 raise RejectedRequest(401, _ACCESS_DENIED_MESSAGE)
             target = await self._database_finder.find_query_target(access.database)
             body = await read_body(request, limits.HTTP_BODY_BYTES)

@@ -10,8 +10,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.client.moments import format_time_us
-from raylite.gateway.http.access import Operation
-from raylite.gateway.http.endpoints import DATABASE_LIST_URL_PATH, DATABASE_URL_PATH, EndpointRegistry
+from raylite.gateway.http.access import Rules
+from raylite.gateway.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.gateway.http.envelope import Answered, success_response
 from raylite.gateway.http.guard import access_of
 from raylite.gateway.http.models import (
@@ -25,18 +25,17 @@ from raylite.gateway.http.models import (
     Undelete,
     Update,
 )
+from raylite.gateway.http.operations import send_to_database
 from raylite.gateway.http.ports import DatabaseManager
-from raylite.gateway.http.reading import (
-    checked_new_database_name,
-    format_database_uuid,
-    normalize_database_name_or_id,
-)
+from raylite.gateway.http.reading import checked_new_database_name, normalize_database_name_or_id
 from raylite.policies.placement.location import REGIONAL, LocationRequest
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol import operations as ops
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo
 from raylite.protocol.errors import InvalidName, ParameterError, Unavailable
 from raylite.protocol.features.vectors import EXCLUDE_VECTOR_OBJECTS_SQL
-from raylite.protocol.names import checked_region_name
+from raylite.protocol.hosting import PlacementMode
+from raylite.protocol.names import checked_region_name, format_database_uuid
 from raylite.protocol.patterns import glob_for_names_containing
 
 _COUNT_TABLES_SQL: Final = (
@@ -52,6 +51,9 @@ PerPageParameter = Annotated[
 ResponseFieldsParameter = Annotated[
     str, Query(description="Comma-separated names of the fields to return. Default: all fields.")
 ]
+DetailsParameter = Annotated[
+    bool, Query(description="Whether to add `details`, which has the fields of Python's `DatabaseInfo`.")
+]
 
 
 class DatabaseList(Answered[list[DatabaseSummary]]):
@@ -64,20 +66,18 @@ class DatabaseRoutes:
     """The REST endpoints that manage databases."""
 
     def __init__(self, management: DatabaseManager) -> None:
-        self._database_manager = management
+        self._manager = management
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the endpoints that manage databases."""
         shown = Answered[Database]
-        endpoints.add("GET", DATABASE_LIST_URL_PATH, self.list_databases, Operation.LIST, DatabaseList)
-        endpoints.add("POST", DATABASE_LIST_URL_PATH, self.create_database, Operation.CREATE, shown)
-        endpoints.add("GET", DATABASE_URL_PATH, self.get_database, Operation.DESCRIBE, shown)
-        endpoints.add("PUT", DATABASE_URL_PATH, self.update_database, Operation.UPDATE, shown)
-        endpoints.add("PATCH", DATABASE_URL_PATH, self.edit_database, Operation.UPDATE, shown)
-        endpoints.add("DELETE", DATABASE_URL_PATH, self.delete_database, Operation.DELETE, Answered[None])
-        endpoints.add(
-            "POST", f"{DATABASE_URL_PATH}/undelete", self.undelete_database, Operation.UNDELETE, shown
-        )
+        endpoints.add_operation(ops.ListDatabases, self.list_databases, DatabaseList)
+        endpoints.add_operation(ops.CreateDatabase, self.create_database, shown)
+        endpoints.add("GET", DATABASE_URL_PATH, self.get_database, ops.DESCRIBE, shown)
+        endpoints.add("PUT", DATABASE_URL_PATH, self.update_database, ops.SetReadReplication.rule, shown)
+        endpoints.add_operation(ops.SetReadReplication, self.edit_database, shown)
+        endpoints.add_operation(ops.DeleteDatabase, self.delete_database, Answered[None])
+        endpoints.add_operation(ops.UndeleteDatabase, self.undelete_database, shown)
 
     async def list_databases(
         self,
@@ -85,21 +85,27 @@ class DatabaseRoutes:
         page: PageNumberParameter = 1,
         per_page: PerPageParameter = limits.HTTP_PAGE,
         name: str = "",
+        details: DetailsParameter = False,
     ) -> Response:
         """List databases.
 
         The list is sorted by name. The `name` parameter selects databases whose names contain that string.
         Requires the `read` scope for all databases.
         """
-        found = await self._database_manager.list_page(
-            glob_for_names_containing(name), (page - 1) * per_page, per_page
+        listing = ops.ListDatabases(
+            glob_for_names_containing(name), limit=per_page, offset=(page - 1) * per_page
         )
-        shown = [self._summary(one) for one in found.entries]
-        info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total_matches}
+        found = await self._manager.admin.send(listing)
+        shown = [_summary(one, details) for one in found.databases]
+        info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total}
         return success_response(shown, result_info=info)
 
     async def create_database(
-        self, request: Request, account: AccountIdParameter, body: NewDatabase
+        self,
+        request: Request,
+        account: AccountIdParameter,
+        body: NewDatabase,
+        details: DetailsParameter = False,
     ) -> Response:
         """Create a database.
 
@@ -107,13 +113,22 @@ class DatabaseRoutes:
         """
         request.state.database = body.name
         where = LocationRequest.parse(body.durability, body.allowed_regions, body.jurisdiction)
-        hint = _region_from_location_hint(body.primary_location_hint)
-        mode = body.read_replication.mode if body.read_replication else "auto"
-        created = await self._database_manager.create(checked_new_database_name(body.name), hint, mode, where)
-        result = {**self._summary(created), "created_in_region": created.region.upper()}
+        operation = ops.CreateDatabase(
+            checked_new_database_name(body.name),
+            _region_from_location_hint(body.primary_location_hint),
+            body.read_replication.mode if body.read_replication else body.replication,
+            PlacementMode(body.placement),
+            where.durability,
+            where.allowed_regions,
+            where.jurisdiction,
+        )
+        created = await self._manager.admin.send(operation)
+        result = {**_summary(created, details), "created_in_region": created.region.upper()}
         if created.allowed_regions or created.durability == REGIONAL:
             with suppress(Unavailable):  # the database exists in any case
-                warning = (await (await self._database_manager.open(created.database_id)).info()).warning
+                warning = (
+                    await send_to_database(self._manager, created.database_id, ops.GetStatus())
+                ).warning
                 result |= {"warning": warning} if warning else {}
         return success_response(result)
 
@@ -128,7 +143,7 @@ class DatabaseRoutes:
         The fields `num_tables` and `file_size` come from a query, which wakes a hibernating database. Use `fields` to
         omit them. Requires the `read` scope.
         """
-        entry = await self._database_manager.lookup(normalize_database_name_or_id(database))
+        entry = await self._manager.lookup(normalize_database_name_or_id(database))
         return success_response(
             await self._fetch_database_details(
                 entry, {one.strip() for one in fields.split(",") if one.strip()}
@@ -142,17 +157,28 @@ class DatabaseRoutes:
 
         The body must contain `read_replication`. Requires the `admin` scope.
         """
-        return await self._set_read_replication_mode(database, body.read_replication.mode)
+        return await self.edit_database(
+            account, database, PartialUpdate(read_replication=body.read_replication)
+        )
 
     async def edit_database(
-        self, account: AccountIdParameter, database: DatabaseNameOrIdParameter, body: PartialUpdate
+        self,
+        account: AccountIdParameter,
+        database: DatabaseNameOrIdParameter,
+        body: PartialUpdate,
+        details: DetailsParameter = False,
     ) -> Response:
         """Update only the database settings that the request contains.
 
         The only setting is `read_replication`. Requires the `admin` scope.
         """
-        mode = body.read_replication.mode if body.read_replication else ""
-        return await self._set_read_replication_mode(database, mode)
+        if body.read_replication:
+            info = await send_to_database(
+                self._manager, database, ops.SetReadReplication(body.read_replication.mode)
+            )
+        else:
+            info = self._manager.describe(await self._manager.lookup(normalize_database_name_or_id(database)))
+        return success_response(_summary(info, details))
 
     async def delete_database(
         self, account: AccountIdParameter, database: DatabaseNameOrIdParameter
@@ -161,7 +187,7 @@ class DatabaseRoutes:
 
         You can undelete the database for as long as cold storage retains its data. Requires the `admin` scope.
         """
-        await self._database_manager.delete(normalize_database_name_or_id(database))
+        await send_to_database(self._manager, database, ops.DeleteDatabase())
         return success_response(None)
 
     async def undelete_database(
@@ -170,6 +196,7 @@ class DatabaseRoutes:
         account: AccountIdParameter,
         database: DatabaseNameOrIdParameter,
         body: Undelete | None = None,
+        details: DetailsParameter = False,
     ) -> Response:
         """Recover a deleted database from cold storage.
 
@@ -177,42 +204,33 @@ class DatabaseRoutes:
         With `new_name`, it requires that scope for all databases.
         """
         if body and body.new_name:
-            await access_of(request).require(Operation.RENAME)
+            await access_of(request).require(Rules.RENAME)
         name = checked_new_database_name(body.new_name) if body and body.new_name else ""
-        return success_response(
-            self._summary(
-                await self._database_manager.undelete(normalize_database_name_or_id(database), name)
-            )
-        )
-
-    async def _set_read_replication_mode(self, database: str, mode: str) -> Response:
-        name = normalize_database_name_or_id(database)
-        if mode:
-            return success_response(
-                self._summary(await self._database_manager.set_read_replication(name, mode))
-            )
-        return success_response(self._summary(await self._database_manager.lookup(name)))
+        operation = ops.UndeleteDatabase(name, database=normalize_database_name_or_id(database))
+        return success_response(_summary(await self._manager.admin.send(operation), details))
 
     async def _fetch_database_details(self, entry: DatabaseEntry, fields: set[str]) -> dict[str, Any]:
-        found = self._summary(entry)
+        found = _summary(self._manager.describe(entry))
         if not fields or fields & _DETAIL_FIELDS_NEEDING_SQL_QUERY:
-            database = await self._database_manager.open(entry.database_id)
+            database = await self._manager.open(entry.database_id)
             counted = await database.prepare(_COUNT_TABLES_SQL).all()
             found["num_tables"] = counted.results[0]["count(*)"]
             found["file_size"] = counted.meta.size_after
         return {key: value for key, value in found.items() if key in fields} if fields else found
 
-    def _summary(self, entry: DatabaseEntry) -> dict[str, Any]:
-        jurisdiction = self._database_manager.jurisdiction_of(entry)
-        return {
-            "uuid": format_database_uuid(entry.database_id),
-            "name": entry.name,
-            "version": "production",
-            "created_at": format_time_us(entry.created_at_unix_us),
-            "running_in_region": entry.region.upper(),
-            "read_replication": {"mode": "disabled" if entry.replication == "disabled" else "auto"},
-            **({"jurisdiction": jurisdiction} if jurisdiction else {}),
-        }
+
+def _summary(info: DatabaseInfo, details: bool = False) -> dict[str, Any]:
+    """Return D1's form of a database. The details are optional, because `wrangler` prints every field."""
+    return {
+        "uuid": format_database_uuid(info.database_id),
+        "name": info.name,
+        "version": "production",
+        "created_at": format_time_us(info.created_us),
+        "running_in_region": info.region.upper(),
+        "read_replication": {"mode": "disabled" if info.replication == "disabled" else "auto"},
+        **({"jurisdiction": info.jurisdiction} if info.jurisdiction else {}),
+        **({"details": info} if details else {}),
+    }
 
 
 def _region_from_location_hint(hint: str | None) -> str:

@@ -11,10 +11,12 @@ from fastapi.security import HTTPBearer
 from pydantic import BaseModel
 from starlette.responses import JSONResponse, Response
 
-from raylite.gateway.http.access import Operation
+from raylite.gateway.http.access import Rules
 from raylite.gateway.http.envelope import Failed
 from raylite.gateway.http.guard import EndpointGuard
 from raylite.protocol import limits
+from raylite.protocol import operations as ops
+from raylite.protocol.tokens import Rule
 
 API_BASE_PATH: Final = "/client/v4"
 DATABASE_LIST_URL_PATH: Final = "/accounts/{account}/d1/database"
@@ -48,12 +50,20 @@ class EndpointRegistry:
         self._access_guard = guard
         self.router = APIRouter(prefix=API_BASE_PATH)
 
+    def add_operation(
+        self, kind: type[ops.Operation[Any]], endpoint: EndpointHandler, result: type[BaseModel]
+    ) -> None:
+        """Register the endpoint of an administrative operation, with the route and the rule that it declares."""
+        method, _, path = kind.route.partition(" ")
+        base = DATABASE_URL_PATH if kind.rule.on_database else DATABASE_LIST_URL_PATH
+        self.add(method, base + path, endpoint, kind.rule, result)
+
     def add(
         self,
         method: str,
         path: str,
         endpoint: EndpointHandler,
-        operation: Operation,
+        rule: Rule,
         result: type[BaseModel] | None = None,
         *,
         max_body_bytes: int = limits.HTTP_BODY_BYTES,
@@ -67,7 +77,7 @@ class EndpointRegistry:
             path: The path below `API_BASE_PATH`.
             endpoint: The handler. Its name is the OpenAPI operation id. The first paragraph of its docstring
                 is the summary, and the rest is the description.
-            operation: Decides what access the endpoint requires, and how it is audited.
+            rule: Decides what access the endpoint requires, and how it is audited.
             result: The model of the response, or None if the response is not JSON.
             max_body_bytes: The limit on the request body, or 0 if the endpoint reads the body itself.
             request_media_type: The content type of a request body that is not JSON.
@@ -96,6 +106,6 @@ class EndpointRegistry:
             description=description,
             openapi_extra=request_body,
             responses=responses,
-            dependencies=[] if operation is Operation.SIGNED_URL else [Depends(_OPENAPI_BEARER_AUTH_SCHEME)],
-            route_class_override=self._access_guard.make_guarded_route_class(operation, max_body_bytes),
+            dependencies=[] if rule is Rules.SIGNED_URL else [Depends(_OPENAPI_BEARER_AUTH_SCHEME)],
+            route_class_override=self._access_guard.make_guarded_route_class(rule, max_body_bytes),
         )

@@ -20,7 +20,7 @@ from raylite.client.features.feed.reader import Change
 from raylite.client.features.feed.settings import read_feed_info
 from raylite.client.features.feed.streams import AsyncChanges
 from raylite.client.features.live.queries import LiveQueryPoller
-from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.budget import Ticket
 from raylite.gateway.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.gateway.http.error_text import InvalidQueryRequest
@@ -98,9 +98,7 @@ class EventStreamRoutes:
             ("GET", "changes", self.changes),
         ):
             path = f"{DATABASE_URL_PATH}/{name}"
-            endpoints.add(
-                method, path, endpoint, Operation.QUERY, response_media_type=EVENT_STREAM_MEDIA_TYPE
-            )
+            endpoints.add(method, path, endpoint, Rules.QUERY, response_media_type=EVENT_STREAM_MEDIA_TYPE)
 
     async def watch(
         self,

@@ -17,7 +17,7 @@ from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
 from raylite.files.transfers import Exported, ProgressCallback
-from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.endpoints import API_BASE_PATH, DATABASE_URL_PATH, EndpointRegistry
 from raylite.gateway.http.envelope import Answered, success_response
 from raylite.gateway.http.guard import access_of, write_audit_record_on_exit
@@ -115,14 +115,14 @@ class ExportRoutes:
             "POST",
             f"{DATABASE_URL_PATH}/export",
             self.export_database,
-            Operation.EXPORT_SQL,
+            Rules.EXPORT_SQL,
             Answered[ExportState],
         )
         endpoints.add(
             "GET",
             f"{_DOWNLOAD_URL_PATH}/{{key}}",
             self.fetch_export,
-            Operation.SIGNED_URL,
+            Rules.SIGNED_URL,
             max_body_bytes=0,
             response_media_type=_SQL_MEDIA_TYPE,
         )
@@ -172,7 +172,7 @@ class ExportRoutes:
         path, ticket = await spool.allocate_file_path(), access.ticket
 
         async def work(disk: Hold, watch: ProgressCallback) -> Exported:
-            with write_audit_record_on_exit(ticket.who, Operation.EXPORT_SQL.value.audit, entry.name):
+            with write_audit_record_on_exit(ticket.who, Rules.EXPORT_SQL.audit, entry.name):
                 async with ticket.client.exports:
                     await access.check_again()
                     disk.grow(0)  # the client's earlier exports have grown meanwhile

@@ -15,7 +15,7 @@ from starlette.responses import Response
 from starlette.types import Receive
 from starlette.types import Scope as Connection
 
-from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.budget import ticket_of
 from raylite.gateway.http.envelope import (
     ERRORS_WITH_HTTP_RESPONSE,
@@ -31,7 +31,9 @@ from raylite.gateway.http.reading import (
     read_body,
 )
 from raylite.gateway.http.requests import pause_gc, replace_lone_surrogate_escapes
+from raylite.protocol import operations as ops
 from raylite.protocol.errors import Error, OutcomeUnknown
+from raylite.protocol.tokens import Rule
 from raylite.runtime.platform import log
 
 RequestHandler = Callable[[Request], Coroutine[Any, Any, Response]]
@@ -48,7 +50,7 @@ _AUDIT_TEXT_OPERATION_STOPPED: Final = "the operation was stopped and may or may
 _ACCESS_DENIED_HTTP_STATUSES: Final = (401, 403)
 _MAX_AUDITED_DATABASE_NAME_LENGTH: Final = 100
 _MAX_AUDITED_OUTCOME_CHARACTERS: Final = 1000
-_AUDITED_BY_THEIR_JOBS: Final = (Operation.EXPORT_SQL, Operation.IMPORT)
+_AUDITED_BY_THEIR_JOBS: Final = (Rules.EXPORT_SQL, Rules.IMPORT)
 """The operations that take several requests. The guard audits only those that it denies."""
 _ACCESS_KEY: Final = "raylite.access"
 _LARGE_BODY_BYTES: Final = 1 << 20
@@ -86,8 +88,8 @@ class EndpointGuard:
     def __init__(self, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
 
-    def make_guarded_route_class(self, operation: Operation, max_body_bytes: int) -> type[APIRoute]:
-        """Return a FastAPI route class that enforces an operation's rule.
+    def make_guarded_route_class(self, rule: Rule, max_body_bytes: int) -> type[APIRoute]:
+        """Return a FastAPI route class that enforces a rule.
 
         With 0 for `max_body_bytes`, the endpoint reads the body itself.
         """
@@ -98,27 +100,27 @@ class EndpointGuard:
                 handler = super().get_route_handler()
 
                 async def handle(request: Request) -> Response:
-                    return await respond(request, operation, max_body_bytes, handler)
+                    return await respond(request, rule, max_body_bytes, handler)
 
                 return handle
 
         return Guarded
 
-    async def admit(self, request: Request, operation: Operation, database: str) -> Access:
+    async def admit(self, request: Request, rule: Rule, database: str) -> Access:
         """Return a request's access to the database with this name or id. Raise `RejectedRequest` if it has none."""
         access = Access(request, self._authorizer, database)
-        if await access.permits(operation):
+        if await access.permits(rule):
             return access
         if bearer_token(request):
             raise RejectedRequest(403, _ACCESS_DENIED_MESSAGE)
         raise RejectedRequest(401, _NO_TOKEN_MESSAGE)
 
     async def _handle_and_audit(
-        self, request: Request, operation: Operation, max_body_bytes: int, handler: RequestHandler
+        self, request: Request, rule: Rule, max_body_bytes: int, handler: RequestHandler
     ) -> Response:
         outcome, is_denied = _AUDIT_TEXT_REQUEST_INTERRUPTED, False
         try:
-            response = await self._authorize_and_call_handler(request, operation, max_body_bytes, handler)
+            response = await self._authorize_and_call_handler(request, rule, max_body_bytes, handler)
             outcome = log.AUDIT_OUTCOME_SUCCEEDED
         except ERRORS_WITH_HTTP_RESPONSE as error:
             status, _, outcome = error_status_code_and_message(error)
@@ -131,25 +133,25 @@ class EndpointGuard:
             reason = f"the gateway had an {outcome}, and its log has the traceback"
             response = error_response(OutcomeUnknown(_database_name_for_audit(request) or "raylite", reason))
         finally:
-            if (action := operation.value.audit) and (is_denied or operation not in _AUDITED_BY_THEIR_JOBS):
+            if (action := rule.audit) and (is_denied or rule not in _AUDITED_BY_THEIR_JOBS):
                 _write_audit_record(
                     ticket_of(request.scope).who, action, _database_name_for_audit(request), outcome
                 )
         return response
 
     async def _authorize_and_call_handler(
-        self, request: Request, operation: Operation, max_body_bytes: int, handler: RequestHandler
+        self, request: Request, rule: Rule, max_body_bytes: int, handler: RequestHandler
     ) -> Response:
         """Authorize the request, and only then read its body and call the handler.
 
         The `database` path parameter is replaced with the name or id that the authorizer returned, because
         another database may take the requested name while the body arrives.
         """
-        if operation is Operation.ANALYTICS and not ticket_of(request.scope).who:
-            operation = Operation.LIST  # the body of a stranger is not read
+        if rule is Rules.ANALYTICS and not ticket_of(request.scope).who:
+            rule = ops.ListDatabases.rule  # the body of a stranger is not read
         named = request.path_params.get("database", "")
         access = request.scope[_ACCESS_KEY] = await self.admit(
-            request, operation, normalize_database_name_or_id(named)
+            request, rule, normalize_database_name_or_id(named)
         )
         if named:
             request.state.database, request.path_params["database"] = named, access.database

@@ -20,7 +20,7 @@ from starlette.responses import Response
 
 from raylite.client.database import AsyncDatabase
 from raylite.files.transfers import ImportedFile, ProgressCallback
-from raylite.gateway.http.access import Access, Operation
+from raylite.gateway.http.access import Access, Rules
 from raylite.gateway.http.budget import ticket_of
 from raylite.gateway.http.endpoints import API_BASE_PATH, DATABASE_URL_PATH, EndpointRegistry
 from raylite.gateway.http.envelope import Answered, success_response
@@ -127,12 +127,12 @@ class ImportRoutes:
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the import endpoints."""
         answers = Answered[ImportState | UploadPlace]
-        endpoints.add("POST", f"{DATABASE_URL_PATH}/import", self.import_database, Operation.IMPORT, answers)
+        endpoints.add("POST", f"{DATABASE_URL_PATH}/import", self.import_database, Rules.IMPORT, answers)
         endpoints.add(
             "PUT",
             f"{_UPLOAD_URL_PATH}/{{key}}",
             self.put_upload,
-            Operation.SIGNED_URL,
+            Rules.SIGNED_URL,
             max_body_bytes=0,
             request_media_type="application/octet-stream",
         )
@@ -308,9 +308,7 @@ async def _import_uploaded_file(
     """Have the primary apply the uploaded file, and then remove the file."""
     began = time.perf_counter()
     try:
-        with write_audit_record_on_exit(
-            who, Operation.IMPORT.value.audit, upload.database_catalogue_entry.name
-        ):
+        with write_audit_record_on_exit(who, Rules.IMPORT.audit, upload.database_catalogue_entry.name):
             found = await database.import_file(
                 upload.path, name=UNNAMED_IMPORT_FILE_DISPLAY_NAME, progress=watch
             )

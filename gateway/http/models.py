@@ -94,7 +94,8 @@ class NewDatabase(BaseModel):
     """A request to create a database.
 
     `primary_location_hint` names the region for the primary. `jurisdiction` names a set of regions that the operator
-    has defined, and takes precedence over the hint. D1 has neither `allowed_regions` nor `durability`.
+    has defined, and takes precedence over the hint. `allowed_regions`, `durability`, `placement` and `replication` are
+    raylite's own. `replication` can list regions, and `read_replication` takes precedence over it.
     """
 
     name: str
@@ -102,6 +103,8 @@ class NewDatabase(BaseModel):
     jurisdiction: str | None = None
     allowed_regions: list[str] | None = None
     durability: Literal["multi-region", "region"] | None = None
+    placement: Literal["auto", "dedicated", "shared"] = "auto"
+    replication: Annotated[str, Field(max_length=1000)] = "auto"
     read_replication: ReadReplication | None = None
 
 
@@ -133,6 +136,7 @@ class DatabaseSummary(BaseModel):
     running_in_region: str
     read_replication: ReadReplication
     jurisdiction: str | None = None
+    details: dict[str, Any] | None = None
 
 
 class Database(BaseModel):
@@ -149,6 +153,7 @@ class Database(BaseModel):
     running_in_region: str | None = None
     created_in_region: str | None = None
     read_replication: ReadReplication | None = None
+    details: dict[str, Any] | None = None
 
 
 class PageInfo(BaseModel):

@@ -11,13 +11,10 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 from starlette.requests import Request
 
+from raylite.client.admin.port import Admin
 from raylite.client.database import AsyncDatabase
 from raylite.gateway.http.reading import bearer_token
-from raylite.policies.placement.location import (
-    ANYWHERE,
-    LocationRequest,
-)
-from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo
 from raylite.protocol.errors import Error
 from raylite.protocol.features.usage import UsageQuery, UsageRows
 from raylite.protocol.tokens import Scope
@@ -150,38 +147,11 @@ async def authorize(authorizer: Authorizer, request: Request, scope: Scope, data
 
 
 class DatabaseManager(Protocol):
-    """Creates, lists, changes and deletes databases.
+    """What the REST endpoints need of a system. A database can be given by its name or its id."""
 
-    An existing database can be given by its name or its id.
-    """
-
-    async def create(
-        self, name: str, location_hint: str, replication: str, where: LocationRequest = ANYWHERE
-    ) -> DatabaseEntry:
-        """Create a database. `replication` has the format of `DatabaseEntry.replication`.
-
-        Raises:
-            DatabaseExists: Another database has the name.
-            InvalidName: The name is malformed.
-            OutcomeUnknown: The database may or may not have been created.
-            Unavailable: The cluster cannot serve the request now.
-        """
-        ...
-
-    def jurisdiction_of(self, entry: DatabaseEntry) -> str:
-        """Return the name of a database's jurisdiction, or ""."""
-        ...
-
-    def check_may_spool(self, entry: DatabaseEntry) -> None:
-        """Raise `NotAllowed` if this gateway's disk may not hold the database's data."""
-        ...
-
-    async def list_page(self, pattern: str, offset: int, limit: int) -> PageOfDatabaseEntries:
-        """Return one page of the databases whose names match a pattern, sorted by name.
-
-        Raises `Unavailable` if the registry cannot serve the request now.
-        """
-        ...
+    @property
+    def admin(self) -> Admin:
+        """Takes the administrative operations."""
 
     async def lookup(self, name: str) -> DatabaseEntry:
         """Return a database's entry in the registry's catalogue.
@@ -191,39 +161,18 @@ class DatabaseManager(Protocol):
             InvalidName: The name is malformed.
             Unavailable: The registry cannot serve the lookup now.
         """
-        ...
 
     async def open(self, name: str) -> AsyncDatabase:
-        """Return a handle with which to query, export or restore a database.
+        """Return a handle with which to query, export or restore a database. Raise the errors of `lookup`."""
 
-        Raises the errors of `lookup`.
-        """
-        ...
+    def describe(self, entry: DatabaseEntry) -> DatabaseInfo:
+        """Return what the catalogue alone says about a database."""
 
-    async def set_read_replication(self, name: str, replication: str) -> DatabaseEntry:
-        """Change a database's read replication setting, and return its updated catalogue entry.
-
-        Raises the errors of `lookup`, or `OutcomeUnknown` if the change may or may not have been applied.
-        """
-        ...
+    def check_may_spool(self, entry: DatabaseEntry) -> None:
+        """Raise `NotAllowed` if this gateway's disk may not hold the database's data."""
 
     async def read_usage(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
         """Return the rows of each query of the databases' usage."""
-        ...
-
-    async def delete(self, name: str) -> None:
-        """Delete a database.
-
-        Raises the errors of `lookup`, or `OutcomeUnknown` if it may or may not have been deleted.
-        """
-        ...
-
-    async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
-        """Recover a deleted database, under its former name if `new_name` is empty. Return its catalogue entry.
-
-        Raises the errors of `lookup` and `create`, or `NotAllowed` if the registry refuses the recovery.
-        """
-        ...
 
 
 class AllowAllAuthorizer:

@@ -10,7 +10,7 @@ from fastapi import Header
 from starlette.requests import Request
 from starlette.responses import Response
 
-from raylite.gateway.http.access import Operation
+from raylite.gateway.http.access import Rules
 from raylite.gateway.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
 from raylite.gateway.http.envelope import Answered, error_response, success_response
 from raylite.gateway.http.error_text import InvalidQueryRequest, query_error_text
@@ -61,11 +61,9 @@ class QueryRoutes:
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `query` and `raw` endpoints."""
         endpoints.add(
-            "POST", f"{DATABASE_URL_PATH}/query", self.query, Operation.QUERY, Answered[list[QueryResult]]
+            "POST", f"{DATABASE_URL_PATH}/query", self.query, Rules.QUERY, Answered[list[QueryResult]]
         )
-        endpoints.add(
-            "POST", f"{DATABASE_URL_PATH}/raw", self.raw, Operation.QUERY, Answered[list[RawResult]]
-        )
+        endpoints.add("POST", f"{DATABASE_URL_PATH}/raw", self.raw, Rules.QUERY, Answered[list[RawResult]])
 
     async def query(
         self,

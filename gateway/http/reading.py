@@ -10,7 +10,6 @@ import re
 from collections.abc import AsyncGenerator, Coroutine, Generator
 from contextlib import contextmanager
 from functools import partial
-from itertools import pairwise
 from typing import Any, Final, TypeVar
 
 from starlette.requests import ClientDisconnect, Request
@@ -225,12 +224,6 @@ def _body_timeout_error() -> RejectedRequest:
 
 _UUID_PATTERN: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _DATABASE_ID_PATTERN: Final = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
-_UUID_GROUP_OFFSETS: Final = (0, 8, 12, 16, 20, 32)
-
-
-def format_database_uuid(database_id: str) -> str:
-    """Format a database id as a UUID, as Cloudflare's routes show it."""
-    return "-".join(database_id[begin:end] for begin, end in pairwise(_UUID_GROUP_OFFSETS))
 
 
 def normalize_database_name_or_id(text: str) -> str:

@@ -9,13 +9,13 @@ from starlette.responses import Response
 
 from raylite.client.database import AsyncDatabase
 from raylite.client.moments import describe_point_in_time, parse_bookmark_or_none, parse_time_us
-from raylite.gateway.http.access import Operation
-from raylite.gateway.http.endpoints import DATABASE_URL_PATH, EndpointRegistry
+from raylite.gateway.http.endpoints import EndpointRegistry
 from raylite.gateway.http.envelope import Answered, success_response
 from raylite.gateway.http.models import AccountIdParameter, DatabaseNameOrIdParameter, Moment, Restored
 from raylite.gateway.http.ports import DatabaseManager
 from raylite.gateway.http.reading import normalize_database_name_or_id
 from raylite.policies.session import FIRST_PRIMARY
+from raylite.protocol import operations as ops
 from raylite.protocol.errors import OutcomeUnknown, ParameterError, Unreachable
 
 TimestampParameter = Annotated[str, Query(description="An ISO 8601 time, such as 2026-01-31T12:00:00Z.")]
@@ -32,20 +32,8 @@ class TimeTravelRoutes:
 
     def register(self, endpoints: EndpointRegistry) -> None:
         """Register the Time Travel endpoints."""
-        endpoints.add(
-            "GET",
-            f"{DATABASE_URL_PATH}/time_travel/bookmark",
-            self.get_bookmark,
-            Operation.DESCRIBE,
-            Answered[Moment],
-        )
-        endpoints.add(
-            "POST",
-            f"{DATABASE_URL_PATH}/time_travel/restore",
-            self.restore,
-            Operation.RESTORE,
-            Answered[Restored],
-        )
+        endpoints.add_operation(ops.GetBookmark, self.get_bookmark, Answered[Moment])
+        endpoints.add_operation(ops.Restore, self.restore, Answered[Restored])
 
     async def get_bookmark(
         self,

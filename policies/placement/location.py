@@ -12,14 +12,14 @@ from raylite.policies.placement.followers import (
     choose_followers,
     tolerated_failure_domain_losses,
 )
-from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo, describe_database
 from raylite.protocol.config import check_setting
 from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.jurisdictions import find_jurisdiction
 from raylite.protocol.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.protocol.names import checked_region_name
 from raylite.protocol.regions import Regions
-from raylite.protocol.status import Survival
+from raylite.protocol.status import LocationStatus, Survival
 from raylite.protocol.system import FollowerLocation, Settings
 
 REGIONAL: Final = "region"
@@ -155,3 +155,8 @@ def too_few_nodes_warning(entry: DatabaseEntry, survives: Survival) -> str:
         f"Database {entry.name!r} cannot survive the loss of a node, because its followers in {', '.join(regions)} "
         "run on fewer than three nodes. Add nodes there, then run `raylite rebalance`."
     )
+
+
+def describe_entry(entry: DatabaseEntry, settings: Settings) -> DatabaseInfo:
+    """Return what the catalogue alone says about a database."""
+    return describe_database(entry, LocationStatus(jurisdiction=jurisdiction_name(entry, settings)))

@@ -43,6 +43,14 @@ class DatabaseUrl(NamedTuple):
             f"Give the token separately, or in {TOKEN_VARIABLE}.",
         )
 
+    @classmethod
+    def parse_with_name(cls, text: str) -> DatabaseUrl:
+        """Split a URL that must name a database."""
+        url = cls.parse(text)
+        if not url.name:
+            raise ParameterError(f"the URL {url} names no database", "End it with /db/NAME.")
+        return url
+
 
 def database_name(name_or_url: str) -> str:
     """Return the name or pattern, without a gateway's URL."""

@@ -21,7 +21,7 @@ from raylite.protocol.hrana.messages import Close
 from raylite.protocol.hrana.values import json_decoder
 from raylite.router.remote.address import TOKEN_VARIABLE
 from raylite.router.remote.connections import HttpConnections
-from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.retry import retry
 
 ResultT = TypeVar("ResultT")
 
@@ -158,14 +158,11 @@ class GatewayClient:
 
 async def retry_read(attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
     """Run a request that changes nothing. Retry briefly, so that a load balancer can choose another gateway."""
-    until = boottime() + limits.CONNECT_TIMEOUT_SECONDS
-    while True:
+
+    async def read() -> ResultT:
         try:
             return await attempt()
         except NoReply as error:
-            failure = Unreachable(error.database, error.reason)
-        except Unreachable as error:
-            failure = error
-        if boottime() >= until:
-            raise failure
-        await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+            raise Unreachable(error.database, error.reason) from None
+
+    return await retry(read, {Unreachable: limits.CONNECT_TIMEOUT_SECONDS})

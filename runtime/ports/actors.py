@@ -7,13 +7,14 @@ in full. `actors/local/system.py` has the type checker confirm that the classes 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from raylite.policies.placement.location import ANYWHERE, LocationRequest
 from raylite.protocol.catalogue import DatabaseEntry, Fork, PageOfDatabaseEntries
-from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, VersionedLimits
+from raylite.protocol.database_limits import VersionedLimits
 from raylite.protocol.features.usage import ReportId, UsageQuery, UsageReport, UsageRows
 from raylite.protocol.hosting import HostedActorBookmarkChanges
+from raylite.protocol.operations import Operation
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RebuiltDatabase
 from raylite.protocol.routes import RouteChanges
@@ -28,6 +29,8 @@ from raylite.protocol.status import (
 )
 from raylite.protocol.tokens import Token
 from raylite.runtime.stream.handshake import Endpoint
+
+ResultT = TypeVar("ResultT")
 
 
 class CommonActorMethods(Protocol):
@@ -162,20 +165,8 @@ class RegistryMethods(Protocol):
     async def overview(self) -> SystemOverview:
         """Return the actors that should run, and the number of node failures that the system tolerates."""
 
-    async def create(
-        self,
-        name: str,
-        location_hint: str,
-        client_region: str,
-        replication: str,
-        database_id: str = "",
-        fork: Fork | None = None,
-        former: str = "",
-        placement: str = "auto",
-        where: LocationRequest = ANYWHERE,
-        /,
-    ) -> DatabaseEntry:
-        """Create a database and return its catalogue entry. See `Registry.create` for the arguments."""
+    async def administer(self, operation: Operation[ResultT], /) -> ResultT:
+        """Perform an operation that changes the catalogue."""
 
     async def get_or_create_database(
         self,
@@ -193,29 +184,11 @@ class RegistryMethods(Protocol):
     ) -> DatabaseEntry:
         """Record a fork that its parent's primary has written to cold storage."""
 
-    async def set_limits(self, name: str, database_id: str, changes: LimitChanges, /) -> DatabaseLimits:
-        """Change a database's limits, and return all of them."""
-
-    async def relocate(self, name: str, database_id: str, region: str, durability: str, /) -> None:
-        """Start to move a database to a region, or to change its durability."""
-
     async def location_status(self, name: str, /) -> tuple[DatabaseEntry, LocationStatus]:
         """Return a database's entry, what its followers survive, and the progress of its move."""
 
     async def wake(self, name: str, /) -> DatabaseEntry:
         """Start a database's primary if the database is hibernating, and return its catalogue entry."""
-
-    async def replicate(self, name: str, replication: str, database_id: str = "", /) -> DatabaseEntry:
-        """Set the regions in which a database has read replicas."""
-
-    async def set_placement(self, name: str, placement: str, database_id: str = "", /) -> DatabaseEntry:
-        """Set a database's `PlacementMode`: dedicated actors, shared host actors, or an automatic choice."""
-
-    async def delete(self, name: str, database_id: str = "", /) -> None:
-        """Delete a database."""
-
-    async def undelete(self, name: str, new_name: str = "", /) -> DatabaseEntry:
-        """Restore a deleted database from cold storage."""
 
     async def recover(self, name: str, gone: Sequence[str] = (), /) -> RebuiltDatabase:
         """Rebuild a database that has lost its quorum, from cold storage and the longest surviving log.

@@ -50,13 +50,15 @@ if TYPE_CHECKING:
     from raylite.client.api import (
         connect,
         connect_async,
+        create_database,
         delete_database,
         init,
         list_databases,
         local,
         shutdown,
+        undelete_database,
     )
-    from raylite.client.database import AsyncDatabase, DatabaseInfo
+    from raylite.client.database import AsyncDatabase
     from raylite.client.execution.cursors import AsyncRowStream, RowStream
     from raylite.client.execution.records import Record
     from raylite.client.execution.results import Meta, Result, Timings
@@ -65,7 +67,6 @@ if TYPE_CHECKING:
     from raylite.client.features.feed.snapshot import AsyncSnapshot, Snapshot
     from raylite.client.features.feed.streams import AsyncChanges, Changes
     from raylite.client.features.live.queries import AsyncLiveQuery, LiveQuery, LiveResult
-    from raylite.client.features.usage.report import StatementUsage, Usage, UsageCounts, UsageHour
     from raylite.client.sessions import AsyncSession, AsyncTransaction
     from raylite.client.statements import AsyncPast, AsyncStatement
     from raylite.client.sync import Database, Past, Session, Statement, Transaction
@@ -79,8 +80,10 @@ if TYPE_CHECKING:
     from raylite.integrations.ray_data.read_sql import read_sql
     from raylite.integrations.ray_data.write_dataset import write_dataset
     from raylite.policies.placement.node_report import HeldNode, NodeReport
+    from raylite.protocol.catalogue import DatabaseInfo
     from raylite.protocol.config import Config
     from raylite.protocol.database_limits import DatabaseLimits
+    from raylite.protocol.features.usage import StatementUsage, Usage, UsageCounts, UsageHour
     from raylite.protocol.features.vectors import VectorIndex
     from raylite.protocol.status import DrainStatus, Restored, Survival, TimeSpan, Verified
 
@@ -94,14 +97,17 @@ _LAZY: Final = {
     "client.api": (
         "connect",
         "connect_async",
+        "create_database",
         "delete_database",
         "init",
         "list_databases",
         "local",
         "shutdown",
+        "undelete_database",
     ),
     "client.execution.cursors": ("AsyncRowStream", "RowStream"),
-    "client.database": ("AsyncDatabase", "DatabaseInfo"),
+    "client.database": ("AsyncDatabase",),
+    "protocol.catalogue": ("DatabaseInfo",),
     "client.system.draining": ("drain_node", "undrain_node"),
     "client.system.held_nodes": ("held_nodes",),
     "client.system.routing_policy": ("set_routing_policy",),
@@ -111,7 +117,7 @@ _LAZY: Final = {
     "client.features.feed.snapshot": ("AsyncSnapshot", "Snapshot"),
     "client.features.feed.streams": ("AsyncChanges", "Changes"),
     "client.usage": ("usage",),
-    "client.features.usage.report": ("StatementUsage", "Usage", "UsageCounts", "UsageHour"),
+    "protocol.features.usage": ("StatementUsage", "Usage", "UsageCounts", "UsageHour"),
     "client.execution.records": ("Record",),
     "client.execution.results": ("Meta", "Result", "Timings"),
     "client.sessions": ("AsyncSession", "AsyncTransaction"),
@@ -209,6 +215,7 @@ __all__ = [
     "Verified",
     "connect",
     "connect_async",
+    "create_database",
     "delete_database",
     "drain_node",
     "errors",
@@ -220,6 +227,7 @@ __all__ = [
     "read_sql",
     "set_routing_policy",
     "shutdown",
+    "undelete_database",
     "undrain_node",
     "usage",
     "write_dataset",

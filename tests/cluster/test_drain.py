@@ -18,7 +18,10 @@ from raylite.actors.cluster import gateways, nodes, ray_actors, ray_calls, ray_n
 from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.client import api
+from raylite.client.admin.by_registry import RegistryAdmin
+from raylite.client.catalogue import joined_runtime
 from raylite.gateway.gateway import Gateway
+from raylite.protocol.operations import CreateDatabase
 from raylite.router.background import background
 
 
@@ -33,7 +36,9 @@ class Load:
         self._is_stopping = False
 
     async def add(self, name: str, region: str, placement: str, *, is_busy: bool = True) -> None:
-        await api.create_database(name, location_hint=region, replication=region, placement=placement)
+        await RegistryAdmin(joined_runtime).send(
+            CreateDatabase(name, location_hint=region, replication=region, placement=placement)
+        )
         database = await raylite.connect_async(name)
         await database.exec("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (0)")
         self.written[name] = 1

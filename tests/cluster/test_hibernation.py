@@ -12,7 +12,9 @@ import pytest
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.client import api
+from raylite.client.admin.by_registry import RegistryAdmin
+from raylite.client.catalogue import joined_runtime
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.status import ActorStatus, SystemOverview
 from raylite.router.background import background
 
@@ -78,7 +80,12 @@ def test_a_database_that_nobody_uses_sleeps_and_wakes_with_all_that_it_had() -> 
 def test_many_that_are_woken_at_once_all_answer() -> None:
     async def case() -> None:
         names = [f"shop-{number}" for number in range(6)]
-        await asyncio.gather(*(api.create_database(name, replication="disabled") for name in names))
+        await asyncio.gather(
+            *(
+                RegistryAdmin(joined_runtime).send(CreateDatabase(name, replication="disabled"))
+                for name in names
+            )
+        )
 
         async def use(name: str) -> None:
             database = await raylite.connect_async(name)

@@ -16,7 +16,7 @@ from tests.cluster.reading import reads_its_own_writes
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.client import api
-from raylite.client.admin import open_database_handle
+from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime
 from raylite.policies.routing import Candidate
 from raylite.protocol.errors import (
@@ -35,7 +35,7 @@ from raylite.router.background import background
 def test_names_are_checked_and_taken_once(system: Path) -> None:
     raylite.connect("taken", create=True)
     with pytest.raises(DatabaseExists):
-        background.run(api.create_database("taken"))
+        api.create_database("taken")
     with pytest.raises(DatabaseNotFound):
         raylite.connect("nobody-made-this")
     for wrong in ("", "a b", "_registry", "x" * 65, "../x"):

@@ -16,7 +16,7 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.local.system import LOCAL_NODE_ID
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFileSystem
-from raylite.client.admin import open_database_handle
+from raylite.client.handles import open_database_handle
 from raylite.protocol.errors import NotAllowed
 from raylite.protocol.quorum import Members
 from raylite.protocol.tokens import parse_token

@@ -18,7 +18,9 @@ from raylite.client.database import AsyncDatabase
 from raylite.gateway.http.application import application
 from raylite.gateway.http.gate import AdmissionMiddleware
 from raylite.gateway.http.ports import AllowAllAuthorizer, Authorizer, Leave, TargetDatabase
-from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.policies.placement.location import LocationRequest, describe_entry
+from raylite.protocol import operations as ops
+from raylite.protocol.catalogue import DatabaseEntry, DatabasePage
 from raylite.protocol.errors import DatabaseExists, DatabaseNotFound
 from raylite.protocol.patterns import name_matches_glob
 from raylite.protocol.tokens import Scope
@@ -49,8 +51,36 @@ class LocalDatabases:
         router = self._routers.setdefault(entry.name, Router(entry.name, "weur", driver, driver))
         return TargetDatabase(router, entry.database_id)
 
-    def jurisdiction_of(self, entry):
-        return ""
+    @property
+    def admin(self):
+        return self
+
+    async def send(self, operation):
+        name = operation.database
+        match operation:
+            case ops.CreateDatabase():
+                where = LocationRequest(
+                    operation.durability, operation.allowed_regions, operation.jurisdiction
+                )
+                return self.describe(
+                    await self.create(operation.name, operation.location_hint, operation.replication, where)
+                )
+            case ops.ListDatabases(pattern, _, limit, offset):
+                found = [
+                    one for name, one in sorted(self._entries.items()) if name_matches_glob(name, pattern)
+                ]
+                return DatabasePage(tuple(map(self.describe, found[offset : offset + limit])), len(found))
+            case ops.SetReadReplication(mode):
+                self._entries[name] = msgspec.structs.replace(self._entries[name], replication=mode)
+                return self.describe(self._entries[name])
+            case ops.DeleteDatabase():
+                return await self.delete(name)
+            case ops.UndeleteDatabase(new_name):
+                return self.describe(await self.undelete(name, new_name))
+        return await self.drivers[name].send(operation)
+
+    def describe(self, entry):
+        return describe_entry(entry, self._system.settings)
 
     async def read_usage(self, queries):
         return [[] for _ in queries]
@@ -69,10 +99,6 @@ class LocalDatabases:
         self._entries[name] = entry
         return entry
 
-    async def list_page(self, pattern: str, offset: int, limit: int) -> PageOfDatabaseEntries:
-        found = [one for name, one in sorted(self._entries.items()) if name_matches_glob(name, pattern)]
-        return PageOfDatabaseEntries(tuple(found[offset : offset + limit]), len(found))
-
     async def lookup(self, name: str) -> DatabaseEntry:
         for entry in self._entries.values():
             if name in (entry.name, entry.database_id):
@@ -84,11 +110,6 @@ class LocalDatabases:
         if self.opening is not None:
             await self.opening.wait()
         return driver.database()
-
-    async def set_read_replication(self, name: str, replication: str) -> DatabaseEntry:
-        entry = msgspec.structs.replace(await self.lookup(name), replication=replication)
-        self._entries[entry.name] = entry
-        return entry
 
     async def delete(self, name: str) -> None:
         entry = self._entries.pop((await self.lookup(name)).name)

@@ -8,12 +8,13 @@ from collections.abc import Sequence
 from tests.services.local_system import LocalSystem
 
 from raylite.actors.primary.primary import Primary
-from raylite.client.database import AsyncDatabase, DatabaseInfo
+from raylite.client.database import AsyncDatabase
 from raylite.policies.routing import Candidate, Nearest
+from raylite.protocol import operations as ops
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.errors import NoReply, NotAllowed, Unreachable
 from raylite.protocol.features.transfer import TransferReply, TransferRequest
 from raylite.protocol.query import Answer, Failure, Query
-from raylite.protocol.status import Restored, TimeSpan, Verified
 from raylite.protocol.system import primary_actor_name
 from raylite.router.query.ports import DatabaseRoute
 from raylite.router.query.router import Router
@@ -45,37 +46,20 @@ class Driver:
     def database(self) -> AsyncDatabase:
         return AsyncDatabase(Router(self._name, self._region, self, self), self._id, self)
 
-    # AdminOperations
-
-    async def fetch_database_info(self) -> DatabaseInfo:
-        return DatabaseInfo(self._name, self._id, "enam", (), ())
-
-    async def bookmark_at_time(self, time_us: int) -> str:
-        return await self._primary().bookmark_at_time(self._id, time_us)
-
-    async def restore(self, bookmark: str) -> Restored:
-        return await self._primary().restore(self._id, bookmark)
-
-    async def fork(self, name: str, bookmark: str, mode: str) -> AsyncDatabase:
-        raise NotAllowed("a fork without a registry", "")
-
-    async def set_placement(self, mode: str) -> None:
-        raise NotAllowed("a move without a registry", "")
-
-    async def set_limits(self, changes):
-        raise NotAllowed("limits without a registry", "")
-
-    async def usage(self, since_us, until_us):
-        raise NotAllowed("usage without a registry", "")
-
-    async def relocate(self, region, durability):
-        raise NotAllowed("a move without a registry", "")
-
-    async def verify(self) -> Verified:
-        return await self._primary().verify_cold_storage_restore(self._id)
-
-    async def span(self) -> TimeSpan:
-        return await self._primary().time_travel_span(self._id)
+    async def send(self, operation):
+        """Implement `Admin`, as far as that is possible without a registry."""
+        match operation:
+            case ops.GetStatus():
+                return DatabaseInfo(self._name, self._id, "enam", (), ())
+            case ops.GetBookmark(time_us):
+                return await self._primary().bookmark_at_time(self._id, time_us)
+            case ops.Restore(bookmark):
+                return await self._primary().restore(self._id, bookmark)
+            case ops.Verify():
+                return await self._primary().verify_cold_storage_restore(self._id)
+            case ops.GetSpan():
+                return await self._primary().time_travel_span(self._id)
+        raise NotAllowed(f"{operation.rule.what} without a registry", "")
 
     def _primary(self) -> Primary:
         found = self._system.surroundings.services[primary_actor_name(self._name)]

@@ -11,9 +11,11 @@ from dataclasses import dataclass
 import msgspec
 from tests.unit.virtual_loop import now
 
-from raylite.client.database import AsyncDatabase, DatabaseInfo
+from raylite.client.database import AsyncDatabase
 from raylite.policies.routing import Candidate
+from raylite.protocol import operations as ops
 from raylite.protocol.bookmark import empty_log_bookmark
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.errors import Error, NoReply, Unreachable
 from raylite.protocol.features.transfer import TransferReply, TransferRequest
 from raylite.protocol.query import (
@@ -107,26 +109,27 @@ class World:
     def local_replica_file(self, route: DatabaseRoute) -> None:
         """There is no copy on this node."""
 
-    # AdminOperations
+    # Admin
 
-    async def fetch_database_info(self) -> DatabaseInfo:
-        return DatabaseInfo(NAME, DATABASE, "enam", ("weur", "apac"), ())
+    async def send(self, operation):
+        match operation:
+            case ops.GetStatus():
+                return DatabaseInfo(NAME, DATABASE, "enam", ("weur", "apac"), ())
+            case ops.GetBookmark(time_us):
+                return mark(time_us // 1_000_000)
+            case ops.Restore(bookmark):
+                return Restored(mark(10), bookmark)
+            case ops.Fork(name, bookmark):
+                self.forked = (name, bookmark)
+                return ops.Forked(name, "another")
+            case ops.Verify():
+                return Verified(mark(9), 1, "00", ())
+            case ops.GetSpan():
+                return TimeSpan(mark(1), 1_000_000, mark(9), 9_000_000)
+        raise AssertionError(operation)
 
-    async def bookmark_at_time(self, time_us: int) -> str:
-        return mark(time_us // 1_000_000)
-
-    async def restore(self, bookmark: str) -> Restored:
-        return Restored(mark(10), bookmark)
-
-    async def fork(self, name: str, bookmark: str, mode: str) -> AsyncDatabase:
-        self.forked = (name, bookmark)
-        return AsyncDatabase(Router(name, "weur", self, self), "another", self)
-
-    async def verify(self) -> Verified:
-        return Verified(mark(9), 1, "00", ())
-
-    async def span(self) -> TimeSpan:
-        return TimeSpan(mark(1), 1_000_000, mark(9), 9_000_000)
+    async def open(self, name, database_id):
+        return Router(name, "weur", self, self), self
 
     # Transport
 

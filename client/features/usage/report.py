@@ -1,4 +1,4 @@
-"""The usage of a database as `Database.usage` returns it."""
+"""Builds the result of `Database.usage` from the registry's rows."""
 
 from __future__ import annotations
 
@@ -7,91 +7,20 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final
 
-import msgspec
-
 from raylite.protocol import limits
-from raylite.protocol.features.usage import HOUR_SECONDS, Comparison, Junction, UsageQuery, UsageReader
+from raylite.protocol.features.usage import (
+    HOUR_SECONDS,
+    Comparison,
+    Junction,
+    StatementUsage,
+    Usage,
+    UsageCounts,
+    UsageHour,
+    UsageQuery,
+    UsageReader,
+)
 
 _COUNTS: Final = ("read_queries", "write_queries", "rows_read", "rows_written", "response_bytes", "ms")
-
-
-class UsageCounts(msgspec.Struct, frozen=True):
-    """What a database used in some period.
-
-    Attributes:
-        read_queries: The number of successful statements that changed nothing.
-        write_queries: The number of successful statements that changed the database.
-        rows_read: The sum of the statements' `Meta.rows_read`.
-        rows_written: The sum of the statements' `Meta.rows_written`.
-        response_bytes: The size of the returned rows in MessagePack, whatever protocol the client used.
-        query_seconds: The time from the requests' arrival to their responses.
-    """
-
-    read_queries: int = 0
-    write_queries: int = 0
-    rows_read: int = 0
-    rows_written: int = 0
-    response_bytes: int = 0
-    query_seconds: float = 0.0
-
-
-class UsageHour(msgspec.Struct, frozen=True):
-    """What a database's primary or replica in one region used in one hour.
-
-    Attributes:
-        hour: The start of the hour, in UTC.
-        region: The region that served the queries.
-        role: `primary` or `replica`.
-        counts: The totals, as a `UsageCounts` object.
-        size_bytes: The database's largest size in the hour. It is 0 for a replica.
-    """
-
-    hour: datetime
-    region: str
-    role: str
-    counts: UsageCounts
-    size_bytes: int
-
-
-class StatementUsage(msgspec.Struct, frozen=True):
-    """What all executions of one statement used.
-
-    Attributes:
-        sql: The statement, with `?` for each literal. For a database in a jurisdiction, it can be
-            [a label](../reference/usage.md#sql-text-in-a-jurisdiction) instead.
-        runs: The number of executions.
-        ms: Their total time in SQLite.
-        slowest_ms: The time of the slowest execution.
-        rows_read: The number of rows read.
-        rows_written: The number of rows written.
-        returned: The number of rows returned.
-    """
-
-    sql: str
-    runs: int
-    ms: float
-    slowest_ms: float
-    rows_read: int
-    rows_written: int
-    returned: int
-
-
-class Usage(msgspec.Struct, frozen=True):
-    """The usage of one database, returned by `Database.usage`.
-
-    Attributes:
-        database: The database's name.
-        total: The totals of the period, as a `UsageCounts` object.
-        size_bytes: The database's latest size, whatever the period is. It is 0 until the database is first opened.
-        hours: A `UsageHour` for each hour, region and role with activity, oldest first.
-        statements: The costliest statements as `StatementUsage` objects, by descending total time.
-    """
-
-    database: str
-    total: UsageCounts
-    size_bytes: int
-    hours: tuple[UsageHour, ...]
-    statements: tuple[StatementUsage, ...]
 
 
 async def fetch_usage(

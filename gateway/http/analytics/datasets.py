@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from raylite.client.moments import parse_period_us
-from raylite.gateway.http.reading import format_database_uuid, normalize_database_name_or_id
+from raylite.gateway.http.reading import normalize_database_name_or_id
 from raylite.protocol.features.usage import (
     DAY_SECONDS,
     HOUR_SECONDS,
@@ -17,6 +17,7 @@ from raylite.protocol.features.usage import (
     Dataset,
     Junction,
 )
+from raylite.protocol.names import format_database_uuid
 
 _SECONDS_BY_TIME_COLUMN: Final = {"hour": HOUR_SECONDS, "six_hours": 6 * HOUR_SECONDS, "day": DAY_SECONDS}
 _FINER_THAN_STORED: Final = ("datetime", "datetimeMinute", "datetimeFiveMinutes", "datetimeFifteenMinutes")

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
-from raylite.gateway.http.access import Operation
+from raylite.gateway.http.access import Rules
 from raylite.gateway.http.budget import ticket_of
 from raylite.gateway.http.endpoints import EndpointRegistry
 from raylite.gateway.http.envelope import replace_unicode_surrogates
@@ -22,6 +22,7 @@ from raylite.gateway.http.ports import Authorizer, DatabaseManager
 from raylite.gateway.http.reading import bearer_token
 from raylite.gateway.http.tokens import TokenAuthorizer
 from raylite.protocol import limits
+from raylite.protocol import operations as ops
 from raylite.protocol.errors import DatabaseNotFound, Overloaded, ParameterError
 from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.features.usage import Comparison, Junction, UsageQuery, UsageRows
@@ -41,7 +42,7 @@ class GraphqlRoutes:
             "POST",
             "/graphql",
             self.graphql,
-            Operation.ANALYTICS,
+            Rules.ANALYTICS,
             GraphqlAnswer,
             max_body_bytes=limits.MAX_GRAPHQL_BODY_BYTES,
         )
@@ -106,7 +107,7 @@ class GraphqlRoutes:
 
     async def _permitted_id(self, request: Request, name: str) -> str:
         """Return the id of a database that the client may read, or "" for all. A deleted database keeps its usage."""
-        admitted = (await self._guard.admit(request, Operation.DESCRIBE, name)).database or name
+        admitted = (await self._guard.admit(request, ops.DESCRIBE, name)).database or name
         try:
             return admitted and (await self._management.lookup(admitted)).database_id
         except DatabaseNotFound:

@@ -20,9 +20,6 @@ from tests.compat.ui.contrast import faint_texts
 
 import raylite
 from raylite.client.monitoring.system import SystemStatus
-from raylite.client.process import process
-from raylite.router.background import background
-from raylite.runtime.ports.listing import fetch_database_page
 from raylite.ui.monitor import SystemMonitor
 from raylite.ui.serving import build_asgi_app
 
@@ -56,12 +53,7 @@ def address():
     with raylite.local():
         shop = raylite.connect("shop", create=True)
         shop.exec(SHOP)
-        monitor = SystemMonitor(
-            fetch_status,
-            lambda pattern, limit, after: background.run(
-                fetch_database_page(process.peers.call, pattern, after=after, limit=limit)
-            ),
-        )
+        monitor = SystemMonitor(fetch_status)
         server = uvicorn.Server(uvicorn.Config(build_asgi_app(monitor, "key"), log_level="warning"))
         listener = socket.create_server(("127.0.0.1", 0))
 

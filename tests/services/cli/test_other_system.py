@@ -16,6 +16,7 @@ import raylite
 from raylite import http
 from raylite.cli.commands import effects
 from raylite.cli.commands.help import Command
+from raylite.cli.commands.target import DatabaseCommand
 from raylite.cli.main import main
 
 pytestmark = pytest.mark.xdist_group("another system")
@@ -79,18 +80,22 @@ def replace_body(line, monkeypatch):
         command = command.commands[rest.pop(0)]
     monkeypatch.setattr(command, "callback", lambda **_: ran.append(line))
     for one in command.params:
-        if one.required and not rest:
+        if (one.required or (one.name == "name" and isinstance(command, DatabaseCommand))) and not rest:
             value = one.type.choices[0] if isinstance(one.type, click.Choice) else "x"
             words += [one.opts[0], value] if isinstance(one, click.Option) else [value]
-    return words, ran, {one.name for one in command.params}
+    return (
+        words,
+        ran,
+        "url" in {one.name for one in command.params} and not isinstance(command, DatabaseCommand),
+    )
 
 
 @pytest.mark.parametrize("line", EVERY_COMMAND + OTHER_FORMS)
 def test_command_follows_the_url_or_changes_nothing_or_checks_the_system(
     line, own_url, other_url, dead_url, mute_url, monkeypatch, tmp_path
 ):
-    words, ran, options = replace_body(line, monkeypatch)
-    is_checked = "url" not in options and line not in LEAVE_THE_SYSTEM_ALONE
+    words, ran, follows_url = replace_body(line, monkeypatch)
+    is_checked = not follows_url and line not in LEAVE_THE_SYSTEM_ALONE
     statuses = {
         "": 0,
         own_url: 0,

@@ -88,7 +88,7 @@ def test_replica_region_without_nodes_gives_a_warning(shop):
 
 
 def test_database_stored_with_a_mistyped_region_still_works(shop):
-    background.run(api.create_database("earlier", replication="wuer"))
+    background.run(process.peers.call("registry", "create", "earlier", "", "", "wuer"))
     raylite.connect("earlier").exec("CREATE TABLE t(a); INSERT INTO t VALUES (1)")
     api.delete_database("earlier")
     api.undelete_database("earlier")

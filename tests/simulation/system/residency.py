@@ -7,7 +7,7 @@ from random import Random
 from tests.simulation.system.system import REGIONS
 from tests.simulation.system.workload import Ledger, Violation
 
-from raylite.client.admin import open_database_handle
+from raylite.client.handles import open_database_handle
 from raylite.policies.placement.location import LocationRequest
 from raylite.protocol.errors import Error, OutcomeUnknown
 from raylite.protocol.jurisdictions import find_jurisdiction, id_suffix_of

@@ -34,8 +34,8 @@ from raylite.actors.startup.configs import (
     relative_follower_directory,
     replica_config,
 )
-from raylite.client.admin import open_database_handle
 from raylite.client.database import AsyncDatabase
+from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.protocol import limits

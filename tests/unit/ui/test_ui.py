@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import NoReturn
 
 import pytest
@@ -11,10 +12,10 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 from raylite.client.monitoring.system import SystemStatus
-from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol.catalogue import DatabaseEntry, DatabasePage, describe_database
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.patterns import name_matches_glob
-from raylite.protocol.status import ActorStatus, Work
+from raylite.protocol.status import ActorStatus, LocationStatus, Work
 from raylite.ui.monitor import DATABASES_PER_PAGE, SystemMonitor
 from raylite.ui.serving import ACCESS_KEY_COOKIE_NAME, AccessKeyMiddleware
 
@@ -43,15 +44,21 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
             return answer
         raise answer
 
-    def page(pattern: str, limit: int, after: str) -> PageOfDatabaseEntries:
+    async def send(listing) -> DatabasePage:
         found = sorted(
-            (one for one in known if name_matches_glob(one.name, pattern) and one.name > after),
+            (
+                one
+                for one in known
+                if name_matches_glob(one.name, listing.pattern) and one.name > listing.after
+            ),
             key=lambda one: one.name,
         )
-        return PageOfDatabaseEntries(tuple(found[:limit]), len(found))
+        return DatabasePage(
+            tuple(describe_database(one, LocationStatus()) for one in found[: listing.limit]), len(found)
+        )
 
     async def body() -> None:
-        monitor = SystemMonitor(ask, page)
+        monitor = SystemMonitor(ask, SimpleNamespace(send=send))
         await monitor.poll_once()
         assert not monitor.query_load_history
         await monitor.poll_once()
@@ -108,6 +115,6 @@ def test_monitor_reports_an_unexpected_error_and_polls_again() -> None:
         polling.cancel()
 
     seen: list[str] = []
-    monitor = SystemMonitor(fail, fail, every=0)
+    monitor = SystemMonitor(fail, every=0)
     asyncio.run(asyncio.wait_for(poll_twice(), 60))
     assert seen[:2] == ["", "The figures on this page could not be refreshed: RuntimeError('broken')"]

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raylite.client.features.usage.report import UsageCounts, UsageHour
+from raylite.protocol.features.usage import UsageCounts, UsageHour
 from raylite.ui.usage_history import PERIODS
 
 NOW = datetime(2026, 3, 10, 9, 30, tzinfo=UTC)

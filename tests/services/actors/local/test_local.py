@@ -20,7 +20,7 @@ from raylite.actors.local.system import LOCAL_NODE_ID, LocalSystem
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.storage.generation import DatabaseFileGeneration
 from raylite.client import api
-from raylite.client.admin import open_database_handle
+from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry

@@ -6,7 +6,6 @@ import raylite
 from raylite import dbapi
 from raylite.actors.registry.registry import Registry
 from raylite.client import api
-from raylite.router.background import background
 
 
 def test_placement_reaches_the_registry(monkeypatch):
@@ -27,7 +26,7 @@ def test_placement_reaches_the_registry(monkeypatch):
         raylite.connect("a", create=True, placement="shared")
         raylite.connect("b", create=True, placement="shared")
         dbapi.connect("c", create=True, placement="dedicated").close()
-        background.run(api.create_database("d", placement="shared"))
+        api.create_database("d", placement="shared")
         with pytest.raises(raylite.ParameterError, match="not a placement"):
             raylite.connect("e", create=True, placement="hosted")
     assert created == {"a": "auto", "b": "shared", "c": "dedicated", "d": "shared"}

@@ -13,7 +13,7 @@ from tests.services.d1_client import Client, OneToken, served
 
 from raylite.gateway.http.envelope import error_response
 from raylite.gateway.http.ports import AllowAllAuthorizer, Leave
-from raylite.gateway.http.reading import format_database_uuid, normalize_database_name_or_id
+from raylite.gateway.http.reading import normalize_database_name_or_id
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import (
@@ -27,6 +27,7 @@ from raylite.protocol.errors import (
     PartlyApplied,
     StorageFailed,
 )
+from raylite.protocol.names import format_database_uuid
 from raylite.protocol.tokens import Scope
 
 D1 = "/client/v4/accounts/a/d1/database"

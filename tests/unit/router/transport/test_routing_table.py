@@ -10,7 +10,7 @@ from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
 from tests.unit.virtual_loop import now
 
 from raylite.actors.routing.routing import Routing
-from raylite.client.admin import open_database_handle
+from raylite.client.handles import open_database_handle
 from raylite.policies.routing import Nearest
 from raylite.protocol.catalogue import RoutingTable
 from raylite.protocol.errors import DatabaseNotFound

@@ -1,0 +1,48 @@
+"""Waits for a long operation on a database, and shows its progress."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from raylite.cli.printing.progress import (
+    show_progress_spinner,
+)
+from raylite.client import api
+from raylite.client.database import AsyncDatabase
+from raylite.protocol import limits
+from raylite.protocol.errors import Error
+from raylite.router.background import background
+from raylite.router.remote.address import database_name
+
+ResultT = TypeVar("ResultT")
+
+
+def run_with_progress(verb: str, target: str, work: Callable[[AsyncDatabase], Awaitable[ResultT]]) -> ResultT:
+    """Run a long operation on a database, and show the progress that the registry and its actors report."""
+
+    async def run(show: Callable[[str], None]) -> ResultT:
+        database = await api.connect_async(target)
+
+        async def poll() -> None:
+            while True:
+                await asyncio.sleep(limits.PROGRESS_POLL_SECONDS)
+                with contextlib.suppress(Error):
+                    info = await database.info()
+                    steps = (
+                        info.move_problem,
+                        info.move_step,
+                        *(step for one in info.actors for step in one.progress),
+                    )
+                    show(next(filter(None, steps), "waiting"))
+
+        polling = asyncio.create_task(poll())
+        try:
+            return await work(database)
+        finally:
+            polling.cancel()
+
+    with show_progress_spinner(f"{verb} {database_name(target)}") as show:
+        return background.run(run(show), limits.LONG_OPERATION_SECONDS)

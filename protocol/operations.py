@@ -1,0 +1,343 @@
+"""The administrative operations. Each is one message, with its HTTP route and the access that it needs there.
+
+A client sends an operation through the `Admin` port. The gateway makes the routes from these classes, and their
+docstrings appear in its OpenAPI document.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from typing import Any, ClassVar, Final, Generic, Literal, TypeVar, get_args
+
+import msgspec
+
+from raylite.protocol import limits
+from raylite.protocol.bookmark import Bookmark
+from raylite.protocol.catalogue import DatabaseInfo, DatabasePage
+from raylite.protocol.database_limits import DatabaseLimits, LimitChanges, change_limits
+from raylite.protocol.features.usage import Usage
+from raylite.protocol.hosting import PlacementMode
+from raylite.protocol.names import checked_database_name, checked_region_name
+from raylite.protocol.status import Restored, TimeSpan, Verified
+from raylite.protocol.tokens import Rule, Scope
+
+ResultT_co = TypeVar("ResultT_co", covariant=True)
+Durability = Literal["multi-region", "region"]
+
+_READ: Final = (Scope.READ,)
+_ADMIN: Final = (Scope.ADMIN,)
+DESCRIBE: Final = Rule("reading a database's status or usage", _READ)
+
+
+class Effect(enum.Enum):
+    """What an operation does, which decides whether it is sent again after a lost response."""
+
+    READS = enum.auto()
+    SETS = enum.auto()
+    """A second attempt leaves the same state as the first."""
+    ACTS_ONCE = enum.auto()
+
+
+class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True, kw_only=True):
+    """The base class of the operations. Its type argument is the result.
+
+    The fields of a subclass are the request's query parameters for GET, and its JSON body otherwise.
+
+    Attributes:
+        database: The name of the database, or "" if the operation concerns all databases.
+        database_id: If it is set, the operation fails if the name now belongs to another database.
+        route: The HTTP method, and the path below the database's.
+        is_d1: Whether Cloudflare D1 defines the route's JSON. Such an operation has an adapter at each end.
+        patches: For a PATCH, the record of which the field `changes` has some values. The body is `changes`.
+        seconds: The time that the registry gets to respond.
+    """
+
+    database: str = ""
+    database_id: str = ""
+
+    route: ClassVar[str]
+    rule: ClassVar[Rule]
+    effect: ClassVar[Effect]
+    is_d1: ClassVar[bool] = False
+    patches: ClassVar[type[msgspec.Struct] | None] = None
+    seconds: ClassVar[float] = limits.ACTOR_START_TIMEOUT_SECONDS
+
+    @property
+    def subject(self) -> str:
+        """The name of the database that the operation changes or creates, for error messages."""
+        return self.database
+
+    def arguments(self) -> dict[str, Any]:
+        """Return the values that the HTTP request carries."""
+        values = {one.name: getattr(self, one.name) for one in self.argument_fields()}
+        return dict(values["changes"]) if self.patches else values
+
+    @classmethod
+    def argument_fields(cls) -> list[msgspec.structs.FieldInfo]:
+        """Return the fields that the subclass adds."""
+        return [one for one in msgspec.structs.fields(cls) if one.name not in Operation.__struct_fields__]
+
+    @classmethod
+    def result_type(cls) -> Any:
+        """Return the type argument."""
+        return get_args(vars(cls)["__orig_bases__"][0])[0]
+
+    @classmethod
+    def operation_id(cls) -> str:
+        """Return the class's name in snake case."""
+        return re.sub("(?<=.)(?=[A-Z])", "_", cls.__name__).lower()
+
+
+# A new name is a claim on all names, so an operation that makes one needs its scope for all databases.
+
+
+class CreateDatabase(Operation[DatabaseInfo], frozen=True):
+    """Create a database. See `raylite.create_database` for the fields.
+
+    Attributes:
+        near: The region to use without a location hint. The `Admin` sets it to the caller's.
+    """
+
+    name: str
+    location_hint: str = ""
+    replication: str = "auto"
+    placement: PlacementMode = PlacementMode.AUTO
+    durability: str = ""
+    allowed_regions: tuple[str, ...] = ()
+    jurisdiction: str = ""
+    near: str = ""
+
+    route = "POST"
+    rule = Rule("creating a database", on_all=Scope.ADMIN, audit="create")
+    effect = Effect.ACTS_ONCE
+    is_d1 = True
+
+    @property
+    def subject(self) -> str:
+        """The new database's name."""
+        return self.name
+
+
+class ListDatabases(Operation[DatabasePage], frozen=True):
+    """List the databases whose names match a GLOB pattern and sort after `after`, without asking their actors.
+
+    Attributes:
+        limit: The most databases to return, or None for all.
+        offset: The number of matches to skip.
+        awake: Whether to leave out hibernating databases.
+    """
+
+    pattern: str = ""
+    after: str = ""
+    limit: int | None = None
+    offset: int = 0
+    awake: bool = False
+
+    route = "GET"
+    rule = Rule("listing databases", on_all=Scope.READ)
+    effect = Effect.READS
+    is_d1 = True
+
+
+class DeleteDatabase(Operation[None], frozen=True):
+    """Delete a database."""
+
+    route = "DELETE"
+    rule = Rule("deleting a database", _ADMIN, audit="delete")
+    effect = Effect.ACTS_ONCE
+    is_d1 = True
+
+
+class UndeleteDatabase(Operation[DatabaseInfo], frozen=True):
+    """Recover a deleted database from cold storage. `database` can also be its id."""
+
+    new_name: str = ""
+
+    route = "POST /undelete"
+    rule = Rule("undeleting a database", _ADMIN, audit="undelete")
+    effect = Effect.ACTS_ONCE
+    is_d1 = True
+    seconds = limits.COLD_FLUSH_TIMEOUT_SECONDS + 2 * limits.ACTOR_START_TIMEOUT_SECONDS
+
+    @property
+    def subject(self) -> str:
+        """The name that the database gets."""
+        return self.new_name or self.database
+
+
+class SetReadReplication(Operation[DatabaseInfo], frozen=True):
+    """Give a database a replica in every region that it may use, or no replicas."""
+
+    mode: Literal["auto", "disabled"]
+
+    route = "PATCH"
+    rule = Rule("changing read replication", _ADMIN, audit="update")
+    effect = Effect.SETS
+    is_d1 = True
+
+
+class GetBookmark(Operation[str], frozen=True):
+    """Get the bookmark of the last write at or before a Unix time in microseconds."""
+
+    time_us: int
+
+    route = "GET /time_travel/bookmark"
+    rule = DESCRIBE
+    effect = Effect.READS
+    is_d1 = True
+
+
+class Restore(Operation[Restored], frozen=True):
+    """Restore a database to its state at a bookmark."""
+
+    bookmark: str
+
+    route = "POST /time_travel/restore"
+    rule = Rule("a restore", _ADMIN, audit="restore")
+    effect = Effect.ACTS_ONCE
+    is_d1 = True
+
+
+class GetStatus(Operation[DatabaseInfo], frozen=True):
+    """Get the regions of a database and the status of its actors.
+
+    The result has the fields of Python's `DatabaseInfo`.
+    """
+
+    route = "GET /status"
+    rule = DESCRIBE
+    effect = Effect.READS
+
+
+class GetSpan(Operation[TimeSpan], frozen=True):
+    """Get the earliest and latest states that time travel can reach.
+
+    The result has the fields of Python's `TimeSpan`.
+    """
+
+    route = "GET /time_travel/span"
+    rule = DESCRIBE
+    effect = Effect.READS
+
+
+class GetUsage(Operation[Usage], frozen=True):
+    """Get the usage of a database by hour, region and role.
+
+    `since` and `until` are times in ISO 8601 format. The result has the fields of Python's `Usage`.
+    """
+
+    since: str = ""
+    until: str = ""
+
+    route = "GET /usage"
+    rule = DESCRIBE
+    effect = Effect.READS
+
+
+class ListUsage(Operation[list[Usage]], frozen=True):
+    """Get the usage of each database whose name matches a GLOB pattern. By URL, it is a list and a `GetUsage` each."""
+
+    pattern: str
+    since: str = ""
+    until: str = ""
+
+    route = ""
+    rule = ListDatabases.rule
+    effect = Effect.READS
+
+
+class Forked(msgspec.Struct, frozen=True):
+    """The name of a fork, and its id as a UUID."""
+
+    name: str
+    uuid: str
+
+
+class Fork(Operation[Forked], frozen=True):
+    """Create an independent copy of a database, from its current state or from `bookmark`.
+
+    The result has the fork's `name` and `uuid`.
+    """
+
+    name: str
+    bookmark: str = ""
+    placement: PlacementMode = PlacementMode.AUTO
+
+    route = "POST /fork"
+    rule = Rule("a fork", _ADMIN, Scope.ADMIN, "fork")
+    effect = Effect.ACTS_ONCE
+
+    def __post_init__(self) -> None:
+        checked_database_name(self.name)
+        if self.bookmark:
+            Bookmark.parse(self.bookmark)
+
+    @property
+    def subject(self) -> str:
+        """The fork's name."""
+        return self.name
+
+
+class Verify(Operation[Verified], frozen=True):
+    """Compare a database with a copy that is rebuilt from cold storage.
+
+    The result has the fields of Python's `Verified`.
+    """
+
+    route = "POST /verify"
+    rule = Rule("verifying a database", _ADMIN, audit="verify")
+    effect = Effect.READS
+
+
+# A tenant must not lift its own limits, or choose its neighbours and nodes.
+
+
+class SetPlacement(Operation[None], frozen=True):
+    """Choose whether a database runs in its own actors, or shares a host with other databases."""
+
+    placement: PlacementMode
+
+    route = "PUT /placement"
+    rule = Rule("changing a placement", _ADMIN, Scope.ADMIN, "placement")
+    effect = Effect.SETS
+
+
+class SetLocation(Operation[None], frozen=True):
+    """Start to move a database to another region, or to change its durability.
+
+    An omitted field stays as it is. The change is finished when `moving_to` in the database's status is empty.
+    """
+
+    region: str | None = None
+    durability: Durability | None = None
+
+    route = "PUT /location"
+    rule = Rule("moving a database", _ADMIN, Scope.ADMIN, "location")
+    effect = Effect.SETS
+
+    def __post_init__(self) -> None:
+        if self.region is not None:
+            checked_region_name(self.region)
+
+
+class SetLimits(Operation[DatabaseLimits], frozen=True):
+    """Limit the size of a database, make it read-only, or protect it.
+
+    An omitted field stays as it is, and a null `max_bytes` removes the size limit. The result has all the limits.
+    """
+
+    changes: LimitChanges
+
+    route = "PATCH /limits"
+    rule = Rule("setting limits", _ADMIN, Scope.ADMIN, "limits")
+    effect = Effect.SETS
+    patches = DatabaseLimits
+
+    def __post_init__(self) -> None:
+        change_limits(DatabaseLimits(), self.changes)
+
+
+def all_operations() -> list[type[Operation[Any]]]:
+    """Return the classes of this module's operations."""
+    return Operation.__subclasses__()
